@@ -2,15 +2,15 @@
 //! datagrams, which lists the rules. Every message that the library writes must pass.
 
 use memberlist::sim::go_sidecar::FieldType::{Address, Bool, Bytes, Name, Number, Text, Versions};
-use memberlist::sim::go_sidecar::{Fields, Result, Structure, check_message, decompress};
+use memberlist::sim::go_sidecar::{DecodedMap, FieldSchema, Result, check_message, decompress};
 
-const PUSH_PULL: Fields = &[
+const PUSH_PULL: FieldSchema = &[
     ("ClusterName", Text(255)),
     ("Join", Bool),
     ("Nodes", Number(65_536)),
     ("UserStateLen", Number(20 << 20)),
 ];
-const PUSH_NODE: Fields = &[
+const PUSH_NODE: FieldSchema = &[
     ("Addr", Address),
     ("Incarnation", Number(u32::MAX)),
     ("Meta", Bytes(512)),
@@ -19,8 +19,8 @@ const PUSH_NODE: Fields = &[
     ("State", Number(2)),
     ("Vsn", Versions),
 ];
-const USER: Fields = &[("UserMsgLen", Number(20 << 20))];
-const ERROR: Fields = &[("Error", Text(usize::MAX))];
+const USER: FieldSchema = &[("UserMsgLen", Number(20 << 20))];
+const ERROR: FieldSchema = &[("Error", Text(usize::MAX))];
 
 /// Checks that a stream may be sent to members of `cluster`.
 ///
@@ -29,7 +29,7 @@ const ERROR: Fields = &[("Error", Text(usize::MAX))];
 pub fn check_stream(stream: &[u8], cluster: &str) -> Result<()> {
     let message = decompress(stream)?;
     let (type_id, mut rest) = message.split_first().ok_or("empty stream")?;
-    let mut read = |fields| Structure::read(&mut rest, fields, cluster);
+    let mut read = |fields| DecodedMap::read(&mut rest, fields, cluster);
     let declared = match type_id {
         0 | 2 => return check_message(&message, cluster),
         6 => {

@@ -20,11 +20,12 @@ pub fn run(input: &[u8]) {
     responder.reply(&snapshot, &input);
     for line in input.split(|byte| *byte == b'\n') {
         let question = Message::Query {
-            question: input.slice_ref(line),
+            query: input.slice_ref(line),
         };
         let message = question.encode(&MessageHeader::from_snapshot(&snapshot, Timestamp::EPOCH));
         if let Some(reply) = responder.reply(&snapshot, &message) {
-            let Ok((_, Message::QueryAnswer { answer })) = Message::decode(&reply) else {
+            let Ok((_, Message::QueryResponse { response: answer })) = Message::decode(&reply)
+            else {
                 panic!("{reply:?} is no answer");
             };
             serde_json::from_slice::<Value>(&answer).expect("an answer is JSON");

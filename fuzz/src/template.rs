@@ -3,7 +3,7 @@
 //! Steps and output of a template are limited, not its time, so this target checks those limits.
 
 use gotemplate::{
-    Functions, OUTPUT_BYTES_MAX, Parameter, Record, SOURCE_BYTES_MAX, Template, Time, Value,
+    Functions, OUTPUT_BYTES_MAX, ParameterType, Record, SOURCE_BYTES_MAX, Template, Time, Value,
 };
 
 /// Parses `input` and executes it.
@@ -82,26 +82,32 @@ fn functions() -> Functions<'static> {
         .with("now", &[], |_| Ok(now()))
         .with("host", &[], |_| Ok("10.20.0.11".into()))
         .with("container", &[], |_| Ok("node-a".into()))
-        .with("tcp", &[Parameter::Int64], |arguments| {
+        .with("tcp", &[ParameterType::Int64], |arguments| {
             Ok(arguments[0].clone())
         })
-        .with("udp", &[Parameter::Int64], |_| Ok(Value::Int64(-1)))
+        .with("udp", &[ParameterType::Int64], |_| Ok(Value::Int64(-1)))
         .with("bindIP", &[], |_| Ok("192.168.168.168".into()))
-        .with("getMode", &[Parameter::String], |_| Ok("http".into()))
-        .with("getPorts", &[Parameter::String], |_| {
+        .with("getMode", &[ParameterType::String], |_| Ok("http".into()))
+        .with("getPorts", &[ParameterType::String], |_| {
             Ok(Value::map([("10100", "32790".into())], "".into()))
         })
         .with(
             "portFor",
-            &[Parameter::String, Parameter::Object("*main.Service")],
+            &[
+                ParameterType::String,
+                ParameterType::Object("*main.Service"),
+            ],
             |arguments| Ok(arguments[0].clone()),
         )
         .with(
             "ipFor",
-            &[Parameter::String, Parameter::Object("*main.Service")],
+            &[
+                ParameterType::String,
+                ParameterType::Object("*main.Service"),
+            ],
             |_| Err("no such port".to_owned()),
         )
-        .with("sanitizeName", &[Parameter::String], move |arguments| {
+        .with("sanitizeName", &[ParameterType::String], move |arguments| {
             Ok(text(&arguments[0]).to_lowercase().into())
         })
 }

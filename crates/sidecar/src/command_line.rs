@@ -160,7 +160,7 @@ pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> Exit {
 /// Returns an error if a setting such as `NAME=value` is passed as an argument. Call it before
 /// parsing, because errors from the parser and from commands would echo the value. `words` are the
 /// arguments without the binary's name.
-pub fn misplaced_setting_error(words: impl Iterator<Item = OsString>) -> Option<String> {
+pub fn env_var_as_argument_error(words: impl Iterator<Item = OsString>) -> Option<String> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     // These two commands may legitimately get such an argument: `complete` receives whatever the
     // user has typed, and `join` takes a `NAME=value` line or a token for joining a cluster.
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn setting_as_an_argument_is_named_without_its_value() {
-        let error = |line: &str| misplaced_setting_error(line.split(',').map(OsString::from));
+        let error = |line: &str| env_var_as_argument_error(line.split(',').map(OsString::from));
         for (line, name) in [
             ("SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
             ("export SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),

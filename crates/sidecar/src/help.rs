@@ -17,8 +17,8 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ("Add and remove hosts", "invite join expel"),
 ];
 /// Commands that are listed by name only.
-const OTHER_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
-const OTHER_COMMANDS_PER_LINE: usize = 6;
+const NAME_ONLY_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+const NAME_ONLY_COMMANDS_PER_LINE: usize = 6;
 const NAME_COLUMN_WIDTH: usize = 10;
 
 /// Replaces clap's flat list of commands in the help with the grouped one.
@@ -29,8 +29,8 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
     );
     let mut text = StyledStr::from("{about}\n{usage-heading} {usage}\n");
     // Writing to a string cannot fail.
-    for (title, names) in COMMAND_GROUPS {
-        let _ = writeln!(text, "{heading}{title}:{heading:#}");
+    for (group_name, names) in COMMAND_GROUPS {
+        let _ = writeln!(text, "{heading}{group_name}:{heading:#}");
         // The minimal build and the one for macOS lack some commands.
         for command in names
             .split(' ')
@@ -51,8 +51,8 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
         "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
     );
     let is_built_in = |name: &&str| program.find_subcommand(name).is_some();
-    for names in Vec::from_iter(OTHER_COMMANDS.split(' ').filter(is_built_in))
-        .chunks(OTHER_COMMANDS_PER_LINE)
+    for names in Vec::from_iter(NAME_ONLY_COMMANDS.split(' ').filter(is_built_in))
+        .chunks(NAME_ONLY_COMMANDS_PER_LINE)
     {
         let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
     }
@@ -82,7 +82,7 @@ pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
     let groups = COMMAND_GROUPS
         .iter()
         .map(|(_, names)| *names)
-        .chain([OTHER_COMMANDS]);
+        .chain([NAME_ONLY_COMMANDS]);
     groups.flat_map(|names| names.split(' '))
 }
 

@@ -27,7 +27,7 @@ pub fn main() -> ExitCode {
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
     }
-    if let Some(error) = command_line::misplaced_setting_error(words()) {
+    if let Some(error) = command_line::env_var_as_argument_error(words()) {
         print_error(&error);
         return ExitCode::from(command_line::usage_exit_code(words()) as u8);
     }

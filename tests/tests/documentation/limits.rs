@@ -15,7 +15,7 @@ invited guests | gossip/keys/src/roster.rs GUESTS_MAX
 guests at one member | gossip/guest/src/server.rs CONNECTIONS_MAX
 expulsions | gossip/keys/src/roster.rs EXPULSIONS_MAX
 services with a [home](../guides/databases.md) | base/catalog/src/homes.rs HOMES_MAX
-record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_TIMESTAMP_MAX
+record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_CLOCK_SKEW_MAX
 age of a Go Sidecar's record | base/catalog/src/entry.rs RECORD_LIFESPAN
 the same while draining | base/catalog/src/entry.rs DRAINING_LIFESPAN
 age of a tombstone | base/catalog/src/entry.rs TOMBSTONE_LIFESPAN
@@ -30,7 +30,7 @@ ports of an instance | base/catalog/src/service.rs INSTANCE_PORTS_MAX
 size of the static file | services/discovery/src/static_file.rs FILE_BYTES_MAX
 entries of the static file | services/discovery/src/static_file/schema.rs TARGETS_MAX
 static ports with another `Hostname` | base/catalog/src/load.rs HOST_PORTS_MAX
-argument of a static check | services/discovery/src/static_file/schema.rs ARGS_BYTES_MAX
+argument of a static check | services/discovery/src/static_file/schema.rs CHECK_ARGS_BYTES_MAX
 value of a `HealthCheck…` label | services/discovery/src/docker/labels.rs CHECK_LABEL_BYTES_MAX
 header fields of a check | services/health/src/check/kinds.rs HEADERS_MAX
 response head of a check | base/net/src/http_client.rs HEAD_BYTES_MAX
@@ -38,7 +38,7 @@ response body of a check | base/net/src/http_client.rs BODY_BYTES_MAX
 output of a check's command | base/sys/src/subprocess/command.rs OUTPUT_BYTES_MAX
 template size | base/gotemplate/src/lib.rs SOURCE_BYTES_MAX
 Docker's list of containers | base/docker/src/client.rs LISTING_BYTES_MAX
-labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_MAX
+labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_PER_KIND_MAX
 webhooks | app/api/src/webhooks/mod.rs LISTENERS_MAX
 clients, if [open files](#open-files) suffice | dataplane/proxy/src/builtin/limits/mod.rs connections_max
 HTTP header size | dataplane/proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
@@ -58,7 +58,7 @@ HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layou
 HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
 kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAX
 kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAX
-kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs SLOTS_MAX
+kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs SLOTS_PER_CYCLE_MAX
 connected Envoys | dataplane/drivers/src/envoy/server.rs STREAMS_MAX
 connections | app/api/src/http/limits.rs CONNECTIONS_MAX
 event streams | app/api/src/http/limits.rs WATCHERS_MAX

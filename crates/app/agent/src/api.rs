@@ -10,11 +10,11 @@ use std::{
 };
 
 use ::api::{
-    api_tokens::{self, TokenSource, Tokens},
+    api_tokens::{self, ApiTokens, TokenSource},
     explain::DockerSettings,
     http::{
-        self, AccessPolicy, Api, EventLog, HostListCache, JoinRequest, MemberCommands, ProcessRole,
-        TlsTerminator,
+        self, AccessPolicy, AgentCommandChannels, Api, EventLog, HostListCache, JoinRequest,
+        ProcessRole, TlsTerminator,
     },
     local_status::LocalStatus,
     metrics::{Metrics, statsd},
@@ -46,7 +46,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct ApiDependencies {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     pub(super) gossip: memberlist::Handle,
-    pub(super) plane: ::api::schema::Plane,
+    pub(super) plane: ::api::schema::DataPlaneInfo,
     pub(super) reports: Reports,
     pub(super) dns: Option<Arc<dns::SharedDnsStatus>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
@@ -66,23 +66,23 @@ pub(super) struct ApiDependencies {
 impl Agent {
     /// Publishes what `/ready` is waiting for: pending start-up steps, a data plane that does not
     /// apply new routes, a stale catalog, or a cluster that rejects this host.
-    pub(super) fn start_readiness(
+    pub(super) fn start_readiness_publisher(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
-        is_following_rx: watch::Receiver<bool>,
+        are_routes_applied_rx: watch::Receiver<bool>,
         is_current_rx: watch::Receiver<bool>,
         is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
-        let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
+        let (pending_tx, pending_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
         let publish = readiness::publish_pending_conditions(
             views_rx.clone(),
-            is_following_rx,
+            are_routes_applied_rx,
             is_current_rx,
             is_excluded_rx,
-            awaited_tx,
+            pending_tx,
         );
         self.spawn(publish);
-        awaited_rx
+        pending_rx
     }
 
     fn start_metrics(&self, inputs: &ApiDependencies, status: &LocalStatus) -> Arc<Metrics> {
@@ -137,7 +137,7 @@ impl Agent {
             envoy_v1: http::EnvoyV1Settings {
                 bind: config.bind_ip,
                 use_hostnames: config.haproxy.use_hostnames,
-                entrance: self.api_loopback_alias(),
+                api_alias: self.api_loopback_alias(),
             },
             routing_tx: inputs.writer.routing_tx,
             history: inputs.history,
@@ -149,12 +149,12 @@ impl Agent {
             event_log,
             hosts,
             proxy: inputs.plane,
-            engine: self.docker_access(),
+            engine: self.docker_settings(),
             page: Arc::new(http::WebUi::load(config.api.ui_directory.as_deref())),
             profiler: config.api.profiler.then(http::ProfilerLock::default),
             settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
-            role: ProcessRole::Member(Box::new(MemberCommands {
+            role: ProcessRole::Member(Box::new(AgentCommandChannels {
                 drain_tx: inputs.writer.drain_tx,
                 host_drain_tx: inputs.writer.host_drain_tx,
                 hold_tx: inputs.writer.hold_tx,
@@ -169,13 +169,13 @@ impl Agent {
                 join_tx: inputs.join_tx,
             })),
         };
-        self.start_withdrawal(api.clone());
+        self.start_shutdown_withdrawal(api.clone());
         self.start_http(api, api_logged);
     }
 
     /// Returns the settings with which the API reaches the Docker daemon, if Docker is a discovery
     /// source.
-    pub(super) fn docker_access(&self) -> Option<DockerSettings> {
+    pub(super) fn docker_settings(&self) -> Option<DockerSettings> {
         let config = &self.config;
         let has_engine = match &config.discovery {
             config::Discovery::Automatic => true,
@@ -195,7 +195,7 @@ impl Agent {
             TokenSource::None => None,
             TokenSource::Given(tokens) => Some(watch::channel(Arc::new(tokens.clone())).1),
             TokenSource::File(path) => {
-                let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
+                let (tokens_tx, tokens_rx) = watch::channel(Arc::new(ApiTokens::default()));
                 let (path, shutdown) = (path.clone(), self.shutdown.clone());
                 sys::task::spawn_tracked(
                     &self.tasks,

@@ -20,11 +20,11 @@ impl Agent {
 
     /// Starts the task that copies each view for the data planes, with the API's address replaced
     /// by its loopback alias.
-    pub(super) fn start_plane_views(
+    pub(super) fn start_api_route_rewriter(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> watch::Receiver<Arc<View>> {
-        let (entrance, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
+        let (api_alias, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
         let first = View::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn(async move {
@@ -36,7 +36,7 @@ impl Agent {
                 let view = View::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
-                    routes = Arc::new(divert_api_routes(&seen, entrance));
+                    routes = Arc::new(routes_with_api_alias(&seen, api_alias));
                 }
                 let routes = routes.clone();
                 diverted_tx.send_replace(Arc::new(View { routes, ..view }));
@@ -48,29 +48,29 @@ impl Agent {
 
 /// Returns the routes with every address of the API replaced by the loopback address for data
 /// planes.
-fn divert_api_routes(routes: &Routes, entrance: ApiAlias) -> Routes {
-    let is_api = entrance.api_matcher(routes.host);
+fn routes_with_api_alias(routes: &Routes, api_alias: ApiAlias) -> Routes {
+    let is_api = api_alias.api_matcher(routes.host);
     // An address inside a container's network namespace is never the API's, whatever it looks like.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();
     for by_port in [&mut diverted.by_port, &mut diverted.after_ramp_up] {
-        divert_endpoints(by_port, is_api, entrance.address);
+        redirect_api_endpoints(by_port, is_api, api_alias.address);
     }
     for (tag, target) in &routes.tunnels.targets {
         if target.protocol == Protocol::Tcp && is_api(target.address) {
             let targets = &mut Arc::make_mut(&mut diverted.tunnels).targets;
             let target = targets.entry(*tag);
-            target.and_modify(|target| target.address = entrance.address);
+            target.and_modify(|target| target.address = api_alias.address);
         }
     }
     diverted
 }
 
-fn divert_endpoints(
+fn redirect_api_endpoints(
     by_port: &mut PortMap<Route>,
     is_api: impl Fn(SocketAddr) -> bool,
-    entrance: SocketAddr,
+    api_alias: SocketAddr,
 ) {
     let is_api = |endpoint: &Endpoint| endpoint.tunnel.is_none() && is_api(endpoint.address);
     for (port, route) in &by_port.clone() {
@@ -90,7 +90,7 @@ fn divert_endpoints(
                 .chain(&mut route.reserve)
                 .chain(draining);
             for endpoint in endpoints.filter(|endpoint| is_api(endpoint)) {
-                endpoint.address = entrance;
+                endpoint.address = api_alias;
             }
             by_port.insert(*port, Arc::new(route));
         }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::{Agent, gossip::Gossip};
 
 impl Agent {
-    pub(super) async fn start_cluster_problems(
+    pub(super) async fn start_problem_collector(
         &self,
         directory: StateDirectory,
         gossip: &Gossip,
@@ -19,17 +19,17 @@ impl Agent {
         let reader = ClusterProblemCollector::load(
             gossip.handle.clone(),
             views_rx.clone(),
-            self.docker_access(),
+            self.docker_settings(),
             directory,
         );
         let reader = Arc::new(reader.await);
         let following = reader.clone();
         self.spawn(async move { following.deploys.follow_exits().await });
-        let answering = reader.clone();
-        let answer = self.blocking_handler(async move |question: ProblemsQuery| {
-            Some(answering.local_report(&question).await)
+        let handler_collector = reader.clone();
+        let handler = self.blocking_handler(async move |query: ProblemsQuery| {
+            Some(handler_collector.local_report(&query).await)
         });
-        gossip.responder.add_handler(answer);
+        gossip.responder.add_handler(handler);
         reader
     }
 }

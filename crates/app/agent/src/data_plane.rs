@@ -12,7 +12,7 @@ use drivers::worker;
 use drivers::{
     envoy::{self, EnvoyPlane},
     kinds::{BuiltinPorts, DataPlaneKind, DataPlaneSetup},
-    takeover::{self, FallbackPlane, Takeover},
+    takeover::{self, DataPlaneTakeover, FallbackPlane},
 };
 use keys::key_file::GossipKeys;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
@@ -34,11 +34,11 @@ pub(super) const STAND_INS_DIR: &str = "stand-ins";
 
 impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
-    pub(super) fn start_proxy(
+    pub(super) fn start_data_planes(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
         state_directory: Option<&Path>,
-    ) -> (PlaneRunner, schema::Plane) {
+    ) -> (PlaneRunner, schema::DataPlaneInfo) {
         let planes = PlaneRunner {
             ports_released: CancellationToken::new(),
             leaving: self.leaving.clone(),
@@ -47,12 +47,13 @@ impl Agent {
         let kind = self.config.proxy;
         let mut others = planes.clone();
         if kind.builtin_ports() == BuiltinPorts::Fallback {
-            let (delayed, forward) = takeover::delay_routes_until_builtin_applies(&planes);
+            let (delayed, forward) = takeover::delay_routes_for_builtin_proxy(&planes);
             others = delayed;
             self.spawn(forward);
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(PreviousProxy::Absent);
-        let bind_ip = (kind != DataPlaneKind::None).then(|| self.start_planes(kind, &others));
+        let bind_ip =
+            (kind != DataPlaneKind::None).then(|| self.start_external_data_plane(kind, &others));
         match bind_ip {
             Some(bind) => self.spawn(drivers::closed_ports::run(planes.clone(), bind)),
             None => info!("no data plane: SIDECAR_PROXY is none"),
@@ -76,16 +77,16 @@ impl Agent {
             planes.clone(),
         ));
         self.start_xds(&others, bind_ip.filter(|_| kind == DataPlaneKind::Envoy));
-        self.start_handover(planes.clone(), bind_ip, predecessor_tx);
+        self.start_proxy_takeover(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
-            container: sys::process::container::own_id(),
+            container: sys::process::container::own_container_id(),
             locks: true,
         });
         (
             planes,
-            schema::Plane {
+            schema::DataPlaneInfo {
                 plane,
                 bind_ip,
                 stand_ins,
@@ -95,7 +96,7 @@ impl Agent {
 
     /// Chooses and returns the address on which services are served, and starts the data plane
     /// `kind` there. The built-in proxy is not started here, but by `start_builtin_proxy`.
-    fn start_planes(&self, kind: DataPlaneKind, planes: &PlaneRunner) -> IpAddr {
+    fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &PlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
         let bind =
@@ -165,7 +166,7 @@ impl Agent {
             self.report_permanent_problem(
                 problem
                     .because("ENVOY_USE_GRPC_API is false")
-                    .run("ENVOY_USE_GRPC_API=true"),
+                    .with_command("ENVOY_USE_GRPC_API=true"),
             );
         }
     }
@@ -212,7 +213,7 @@ impl Agent {
 
     /// Takes over from the proxies of a previous agent that had other settings. They keep serving
     /// until this agent has routes. Cancels `proxy_ready` once the new proxies serve.
-    fn start_handover(
+    fn start_proxy_takeover(
         &self,
         planes: PlaneRunner,
         bind: Option<IpAddr>,
@@ -225,7 +226,7 @@ impl Agent {
             let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
             self.spawn(rules.drain_and_remove(views_rx, ready.clone(), leaving));
         }
-        let succession = Takeover {
+        let proxy_takeover = DataPlaneTakeover {
             kind: self.config.proxy,
             planes,
             bind,
@@ -238,7 +239,7 @@ impl Agent {
         let predecessor = worker::find_predecessor(gossip_port, self.needs_builtin_proxy());
         #[cfg(not(target_os = "linux"))]
         let predecessor = std::future::ready(PreviousProxy::Absent);
-        self.spawn(succession.run(predecessor));
+        self.spawn(proxy_takeover.run(predecessor));
     }
 
     /// Returns the address on which to serve services, adding it to this host if necessary. Never
@@ -247,7 +248,7 @@ impl Agent {
         let wanted = self.config.loopback_fallback(wanted).unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
-        let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
+        let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
             let problem = bind_address::add_failed_problem(
                 wanted,
                 "a seed has this address, so it belongs to another host",
@@ -256,10 +257,10 @@ impl Agent {
                 "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
             (
                 bind_address::loopback_of_same_family(wanted),
-                Some(problem.fix(remedy).run("")),
+                Some(problem.fix(remedy).with_command("")),
             )
         } else {
-            bind_address::prepare_for_plane(wanted, plane)
+            bind_address::prepare_for_data_plane(wanted, plane)
         };
         self.publish_bind_address(bind);
         self.spawn(bind_address::keep_assigned(bind, problem));

@@ -19,7 +19,7 @@ impl Agent {
     ) -> Option<Arc<SharedDnsStatus>> {
         let config = &self.config.dns;
         let address = config.bind?;
-        let facts = ZoneSettings {
+        let zone_settings = ZoneSettings {
             ttl: config.ttl,
             services: services.map(|ip| reachable_ip(ip, self.advertised_ip())),
             server: reachable_ip(address.ip(), self.advertised_ip()),
@@ -34,8 +34,9 @@ impl Agent {
         {
             self.register_zone((ip, address.port()).into());
         }
-        self.tasks
-            .spawn_blocking(move || dns::run(address, facts, views_rx, &server_status, &shutdown));
+        self.tasks.spawn_blocking(move || {
+            dns::run(address, zone_settings, views_rx, &server_status, &shutdown);
+        });
         Some(status)
     }
 

@@ -29,7 +29,7 @@ use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::Stor
 
 /// Capacity of the queue of incoming connections from other agents. Gossip admits no more at a
 /// time.
-const APP_CONNECTIONS_MAX: usize = 256;
+const AGENT_CONNECTION_QUEUE_DEPTH: usize = 256;
 
 /// The running gossip node, before its events are handed to the catalog writer.
 pub(super) struct Gossip {
@@ -61,14 +61,14 @@ impl Agent {
         let state = CatalogDelegate {
             feed: feed.clone(),
             view_rx: views_rx.clone(),
-            awake: awake.clone(),
+            suspend_detector: awake.clone(),
             responder: responder.clone(),
         };
         let keys = self.open_keys(stored.directory.clone()).await?;
         let config = self
             .gossip_config(advertised, keys.as_ref(), &stored.members)
             .await?;
-        let (connections_tx, connections_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
+        let (connections_tx, connections_rx) = mpsc::channel(AGENT_CONNECTION_QUEUE_DEPTH);
         let started = self
             .start_gossip_node(config, Arc::new(state), views_rx, connections_tx)
             .await;
@@ -79,8 +79,8 @@ impl Agent {
             StartError::Config(_) => error.into(),
         })?;
         startup_log::log_gossip(advertised, &handle);
-        let namesake = self.start_clone_check(&handle, &responder, stored).await;
-        if namesake.is_copy {
+        let clone_check = self.start_clone_check(&handle, &responder, stored).await;
+        if clone_check.is_copy {
             // A clone of another host must stay out of gossip even if members contact it. They may
             // do so because its address is among their seeds.
             handle.set_detached(true).await;
@@ -105,7 +105,7 @@ impl Agent {
             status_tx.clone(),
             self.host_tx.clone(),
         ));
-        let (guests_tx, guests_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
+        let (guests_tx, guests_rx) = mpsc::channel(AGENT_CONNECTION_QUEUE_DEPTH);
         if let Some(keys) = &keys {
             self.start_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
         }
@@ -113,7 +113,7 @@ impl Agent {
             handle,
             events_rx,
             suspend_detector: awake,
-            clone_check: namesake,
+            clone_check,
             responder,
             keys: keys.and_then(|keys| keys.store),
         };
@@ -161,7 +161,7 @@ impl Agent {
             ..MemberMeta::new(&config.cluster_name)
         };
         let (verify_incoming, verify_outgoing) = match &document {
-            Some(document) => (document.verifies_incoming(), document.verifies_outgoing()),
+            Some(document) => (document.rejects_plaintext(), document.encrypts_outgoing()),
             None => (security.verify_incoming, security.verify_outgoing),
         };
         Ok(memberlist::Config {

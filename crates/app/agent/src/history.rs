@@ -37,9 +37,9 @@ impl Agent {
         };
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
-        let (answering, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
-        let answer = move |question| Some(collect::respond(&answering, &checks_rx, question));
-        gossip.responder.add_handler(answer);
+        let (handler_history, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
+        let handler = move |query| Some(collect::respond(&handler_history, &checks_rx, query));
+        gossip.responder.add_handler(handler);
         ClusterHistory {
             own,
             gossip: Some(gossip.handle.clone()),

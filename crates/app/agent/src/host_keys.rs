@@ -123,7 +123,7 @@ impl Agent {
             return;
         }
         self.spawn(KeyServer::ManualKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
-        self.spawn(problems::report_manual_keys(gossip.clone()));
+        self.spawn(problems::report_manual_key_problems(gossip.clone()));
         compat::serve_manual_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
             let follow =

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::{Agent, gossip::Gossip};
 
 impl Agent {
-    pub(super) fn start_inventories(
+    pub(super) fn start_inventory_responder(
         &self,
         gossip: &Gossip,
         views_rx: &watch::Receiver<Arc<View>>,
@@ -21,10 +21,10 @@ impl Agent {
             endpoint: self.config.docker.clone(),
             resolver: self.resolver.clone(),
         };
-        let answering = reader.clone();
-        let answer =
-            self.blocking_handler(async move |question| Some(answering.respond(question).await));
-        gossip.responder.add_handler(answer);
+        let handler_reader = reader.clone();
+        let handler =
+            self.blocking_handler(async move |query| Some(handler_reader.respond(query).await));
+        gossip.responder.add_handler(handler);
         reader
     }
 }

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use ::api::{http::JoinRequest, schema::Joined};
+use ::api::{http::JoinRequest, schema::JoinResponse};
 use cluster_state::{
     join::{
         is_own_address,
@@ -97,18 +97,18 @@ impl JoinRequestHandler {
     }
 
     /// Handles join requests until one has stored a new join line.
-    pub(super) async fn wait_for_new_line(
+    pub(super) async fn wait_for_new_join_line(
         &mut self,
         agent: &Agent,
         flags: &AgentFlags,
     ) -> PendingJoinLine {
         while let Some(JoinRequest {
-            order,
+            change,
             mut reply_tx,
         }) = self.requests_rx.recv().await
         {
             let decision = tokio::select! {
-                decision = self.evaluate_join_request(agent, flags, order) => decision,
+                decision = self.evaluate_join_request(agent, flags, change) => decision,
                 () = reply_tx.closed() => Err(Problem::failed(PROBLEM_CATEGORY, "the command was interrupted")),
             };
             let outcome = async { self.apply_decision(decision?).await }.await;
@@ -143,11 +143,11 @@ impl JoinRequestHandler {
         &self,
         agent: &Agent,
         flags: &AgentFlags,
-        order: JoinLineChange,
+        change: JoinLineChange,
     ) -> Result<JoinDecision, Problem> {
-        match order.line.as_deref().map(JoinToken::parse) {
-            None => self.plan_new_cluster(agent, flags, order.address).await,
-            Some(Ok(token)) => self.plan_join(agent, flags, token, order.may_leave).await,
+        match change.line.as_deref().map(JoinToken::parse) {
+            None => self.plan_new_cluster(agent, flags, change.address).await,
+            Some(Ok(token)) => self.plan_join(agent, flags, token, change.may_leave).await,
             Some(Err(error)) => {
                 Err(Problem::failed(PROBLEM_CATEGORY, "the join line is not valid").because(error))
             }
@@ -157,13 +157,13 @@ impl JoinRequestHandler {
     async fn apply_decision(
         &self,
         decision: JoinDecision,
-    ) -> Result<(Joined, Option<PendingJoinLine>), Problem> {
+    ) -> Result<(JoinResponse, Option<PendingJoinLine>), Problem> {
         let has_peers = self.has_live_peers();
         let JoinDecision::Take(token, new_line, admission) = decision else {
             return Ok((
-                Joined {
+                JoinResponse {
                     has_peers,
-                    ..Joined::default()
+                    ..JoinResponse::default()
                 },
                 None,
             ));
@@ -174,7 +174,7 @@ impl JoinRequestHandler {
         run_blocking_work(write)
             .await
             .map_err(|error| store_failure_problem(self.directory.path(), &error))?;
-        let joined = Joined {
+        let joined = JoinResponse {
             restarts: true,
             has_peers: admission.is_some() || (has_peers && new_line.stop == StopMode::Restart),
             cannot_connect: admission.and_then(|admission| admission.cannot_connect),
@@ -194,13 +194,13 @@ impl JoinRequestHandler {
         // A host that is its own seed advertises that seed's address. So list this host as a seed
         // only if it should advertise a different `address`. It needs no other seeds, because it
         // remembers the hosts that join it.
-        let address =
-            address.filter(|ip| *ip != agent.advertised_ip() && bind_address::is_present(*ip));
+        let address = address
+            .filter(|ip| *ip != agent.advertised_ip() && bind_address::host_has_address(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
         let token = match &config.gossip_security.keys {
             GossipKeys::None => self.new_cluster_token(agent).await?,
             GossipKeys::Token(token)
-                if address.is_some() && self.is_founder_alone(agent, token).await =>
+                if address.is_some() && self.is_only_host_of_new_cluster(agent, token).await =>
             {
                 token.clone()
             }
@@ -220,7 +220,7 @@ impl JoinRequestHandler {
 
     /// Whether this host started its cluster with `sidecar invite`, which stored `token`, and no
     /// other host has joined since.
-    async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
+    async fn is_only_host_of_new_cluster(&self, agent: &Agent, token: &JoinToken) -> bool {
         agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
             && self.known_peers(agent).await.is_empty()
@@ -256,7 +256,7 @@ impl JoinRequestHandler {
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
         let key = run_blocking_work(move || state_files::new_cluster_key(&directory, &name)).await;
         Ok(JoinToken {
-            key: key.map_err(|error| first_key_problem(self.directory.path(), error))?,
+            key: key.map_err(|error| cluster_key_creation_problem(self.directory.path(), error))?,
             is_invitation: false,
             is_open: false,
             is_private: false,
@@ -374,7 +374,7 @@ impl JoinRequestHandler {
         let mut names = Vec::from_iter(live.chain(lost));
         names.retain(|name| *name != agent.config.node_name);
         if let Some(keys) = &self.keys {
-            let (trust, is_member) = (keys.trust(), keys.require_membership().is_ok());
+            let (trust, is_member) = (keys.trust_state(), keys.require_membership().is_ok());
             names.retain(|name| is_member && !trust.roster.is_expelled_name(name));
         }
         names
@@ -472,7 +472,7 @@ impl JoinLineHosts {
                 Problem::failed(PROBLEM_CATEGORY, "the join line lists no other host")
                     .because("it was created on a machine with this host's address, but this host does not have its key")
                     .fix("run this on a member, and use the join line that it prints")
-                    .run("sudo sidecar invite")
+                    .with_command("sudo sidecar invite")
             })),
         }
     }
@@ -515,7 +515,7 @@ fn key_in_settings_problem(config: &Config) -> Problem {
     )
 }
 
-fn first_key_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
+fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
     match error {
         NewClusterKeyError::Failed(error) => store_failure_problem(directory, &error),
         in_use @ NewClusterKeyError::InUse(_) => Problem::failed(

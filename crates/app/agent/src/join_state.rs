@@ -68,7 +68,7 @@ impl JoinState {
 
 impl Agent {
     /// Publishes the join state, and whether this host [is excluded](JoinState::is_excluded).
-    pub(super) fn start_join_state(
+    pub(super) fn start_join_state_publisher(
         &self,
         gossip: &Handle,
         keys: Option<Arc<KeyStore>>,

@@ -103,7 +103,7 @@ struct Agent {
     leaving: CancellationToken,
     /// Cancelled if this machine, after it has joined the cluster, turns out to be a clone of
     /// another host that is still running.
-    found_original: CancellationToken,
+    clone_detected: CancellationToken,
 }
 
 /// Status of each component, for `/api/v2/local` and the metrics.
@@ -136,7 +136,7 @@ pub fn run<'a>(
     Box::pin(async move {
         let mut next = Some(config);
         while let Some(config) = next {
-            next = run_member(config, version, flags, &mut signals).await?;
+            next = run_until_reconfigured(config, version, flags, &mut signals).await?;
         }
         Ok(())
     })
@@ -144,7 +144,7 @@ pub fn run<'a>(
 
 /// Runs the agent until it is stopped, or until the host's name or its join line changes. After
 /// such a change, returns the configuration with which to start again.
-async fn run_member(
+async fn run_until_reconfigured(
     config: Config,
     version: Version<'static>,
     flags: &AgentFlags,
@@ -190,7 +190,7 @@ async fn run_member(
         proxy_ready: CancellationToken::new(),
         withdrawal: signals.withdrawal.clone(),
         leaving: CancellationToken::new(),
-        found_original: CancellationToken::new(),
+        clone_detected: CancellationToken::new(),
     };
     let (running, mut join_commands) = tokio::select! {
         started = agent.start(advertised, selector) => started?,
@@ -208,12 +208,12 @@ async fn run_member(
             agent.stop(StopMode::Leave, running).await;
             return Ok(Some(config));
         }
-        () = agent.found_original.cancelled() => {
+        () = agent.clone_detected.cancelled() => {
             let config = agent.config.clone();
             agent.stop(StopMode::Leave, running).await;
             return Ok(Some(config));
         }
-        new_line = join_commands.wait_for_new_line(&agent, flags) => {
+        new_line = join_commands.wait_for_new_join_line(&agent, flags) => {
             agent.stop(new_line.stop, running).await;
             join_commands.prepare_state_directory(&new_line).await;
             return Ok(Some(new_line.config));
@@ -275,19 +275,21 @@ impl Agent {
         let locks_tx = self
             .start_locks(stored.directory.clone(), &gossip, &views_rx)
             .await;
-        let inventories = self.start_inventories(&gossip, &views_rx);
+        let inventories = self.start_inventory_responder(&gossip, &views_rx);
         let problems = self
-            .start_cluster_problems(stored.directory.clone(), &gossip, &views_rx)
+            .start_problem_collector(stored.directory.clone(), &gossip, &views_rx)
             .await;
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
         // Subscribe before the writer makes the first change.
         let cursor = Cursor::new(&changes);
         let outputs = (views_tx, changes, members);
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
-        let (planes, plane) =
-            self.start_proxy(&self.start_plane_views(&views_rx), stored.directory.path());
-        let is_following_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
-        let traffic = self.start_traffic(&planes, &handle, &responder);
+        let (planes, plane) = self.start_data_planes(
+            &self.start_api_route_rewriter(&views_rx),
+            stored.directory.path(),
+        );
+        let are_routes_applied_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        let traffic = self.start_traffic_stats(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
         // A machine that is a clone of another host stays out of gossip, so its catalog is never
@@ -299,9 +301,14 @@ impl Agent {
         };
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guest_server(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
-        let (join_state_rx, is_excluded_rx) = self.start_join_state(&handle, keys.clone());
-        let ready_rx =
-            self.start_readiness(&views_rx, is_following_rx, is_current_rx, is_excluded_rx);
+        let (join_state_rx, is_excluded_rx) =
+            self.start_join_state_publisher(&handle, keys.clone());
+        let ready_rx = self.start_readiness_publisher(
+            &views_rx,
+            are_routes_applied_rx,
+            is_current_rx,
+            is_excluded_rx,
+        );
         #[cfg(target_os = "linux")]
         self.spawn(systemd::run(
             self.proxy_ready.clone(),
@@ -355,11 +362,11 @@ impl Agent {
     /// Wraps an async query handler in a blocking one, as the query responder requires.
     fn blocking_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
-        answer: F,
+        handler: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
         let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
         // Cancel at shutdown, because no timer may outlive the runtime.
-        move |question| runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
+        move |query| runtime.block_on(shutdown.run_until_cancelled(handler(query)))?
     }
 
     /// Reports a problem that lasts as long as the agent.

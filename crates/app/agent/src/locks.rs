@@ -28,9 +28,9 @@ impl Agent {
     ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
         let own = run_blocking_work(move || Grantor::load(stored)).await;
-        let answering = own.clone();
-        let answer = move |question| answering.respond(&question);
-        gossip.responder.add_handler(answer);
+        let handler_locks = own.clone();
+        let handler = move |query| handler_locks.respond(&query);
+        gossip.responder.add_handler(handler);
         self.spawn(
             own.clone()
                 .run_lock_expiry(gossip.handle.clone(), views_rx.clone()),
@@ -47,7 +47,11 @@ impl Agent {
         if let Some(path) = directory.path() {
             let stand_ins = path.join(super::data_plane::STAND_INS_DIR);
             let callers = StandInCallers::new(self.config.docker.clone(), self.resolver.clone());
-            self.spawn(callers.clone().follow(self.host_tx.subscribe()));
+            self.spawn(
+                callers
+                    .clone()
+                    .track_running_containers(self.host_tx.subscribe()),
+            );
             self.spawn(socket::serve(stand_ins, requests_tx.clone(), callers));
         }
         requests_tx

@@ -34,8 +34,8 @@ impl Agent {
         }
         let (copies_tx, copies_rx) = watch::channel(None);
         self.spawn(machine_copy::report_machine_copies(copies_rx));
-        let answering = own.clone();
-        responder.add_handler(move |other| Some(answering.respond(other, &copies_tx)));
+        let handler_state = own.clone();
+        responder.add_handler(move |other| Some(handler_state.respond(other, &copies_tx)));
         own
     }
 
@@ -45,12 +45,12 @@ impl Agent {
         &self,
         own: MachineCopyQuery,
         gossip: Handle,
-        keeper: HomeManager,
+        home_manager: HomeManager,
         stored: &StoredState,
     ) {
         let (former, found) = (
             original_gossip_address(&gossip, stored),
-            self.found_original.clone(),
+            self.clone_detected.clone(),
         );
         let members = stored
             .members
@@ -60,11 +60,11 @@ impl Agent {
             .collect();
         self.spawn(async move {
             if own.is_copy {
-                keeper.finish_copy_check(true).await;
+                home_manager.finish_copy_check(true).await;
                 own.announce_copy(gossip, members).await;
             } else if let Some(former) = former {
                 let is_copy = own.wait_for_original_at(&gossip, former).await;
-                keeper.finish_copy_check(is_copy).await;
+                home_manager.finish_copy_check(is_copy).await;
                 if is_copy {
                     found.cancel();
                 }

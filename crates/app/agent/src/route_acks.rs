@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster_state::route_ack::RoutedState;
+use cluster_state::route_ack::AppliedRoutes;
 use proxy::plane::{PlaneRunner, ServedRoutes};
 use routes::View;
 use tokio::{
@@ -23,22 +23,22 @@ impl Agent {
     pub(super) fn start_route_acks(
         &self,
         planes: &PlaneRunner,
-        routed_tx: watch::Sender<RoutedState>,
+        routed_tx: watch::Sender<AppliedRoutes>,
     ) -> watch::Receiver<bool> {
-        let (is_following_tx, is_following_rx) = watch::channel(false);
+        let (are_routes_applied_tx, are_routes_applied_rx) = watch::channel(false);
         self.spawn(report_applied_routes(
             planes.clone(),
             routed_tx,
-            is_following_tx,
+            are_routes_applied_tx,
         ));
-        is_following_rx
+        are_routes_applied_rx
     }
 }
 
 async fn report_applied_routes(
     mut planes: PlaneRunner,
-    routed_tx: watch::Sender<RoutedState>,
-    is_following_tx: watch::Sender<bool>,
+    routed_tx: watch::Sender<AppliedRoutes>,
+    are_routes_applied_tx: watch::Sender<bool>,
 ) -> Option<()> {
     planes.ports_released.cancelled().await;
     let mut reports_rx = planes.reports.subscribe();
@@ -50,16 +50,16 @@ async fn report_applied_routes(
         let deadline = Instant::now() + ROUTE_APPLY_TIMEOUT;
         let mut served = planes.reports.served_routes();
         while served.routes < view.routes.number {
-            let is_in_time = *is_following_tx.borrow() && Instant::now() < deadline;
-            send_if_changed(&is_following_tx, is_in_time || served.is_absent);
+            let is_in_time = *are_routes_applied_tx.borrow() && Instant::now() < deadline;
+            send_if_changed(&are_routes_applied_tx, is_in_time || served.is_absent);
             tokio::select! {
                 changed = reports_rx.changed() => changed.ok()?,
                 () = sleep_until(deadline), if is_in_time => {}
             }
             served = planes.reports.served_routes();
         }
-        send_if_changed(&is_following_tx, true);
-        send_if_changed(&routed_tx, routed_state(&view, served));
+        send_if_changed(&are_routes_applied_tx, true);
+        send_if_changed(&routed_tx, applied_routes_state(&view, served));
         tokio::select! {
             changed = reports_rx.changed() => changed.ok()?,
             changed = planes.views_rx.changed() => changed.ok()?,
@@ -68,14 +68,14 @@ async fn report_applied_routes(
 }
 
 /// Returns the state to report when the data planes serve the routes of a view.
-fn routed_state(view: &View, served: ServedRoutes) -> RoutedState {
+fn applied_routes_state(view: &View, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));
-    RoutedState {
+    AppliedRoutes {
         version: view.catalog.version,
-        unserved: Arc::new(served.missing_ports),
-        left_out: Arc::new(left_out),
+        unserved_ports: Arc::new(served.missing_ports),
+        excluded_instances: Arc::new(left_out),
     }
 }
 

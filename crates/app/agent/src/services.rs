@@ -49,7 +49,7 @@ impl Agent {
         let settings = discovery::DiscoverySettings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
-            docker_rules: discovery::docker::LabelRules {
+            docker_rules: discovery::docker::LabelValidationRules {
                 agent_ports: self.agent_ports(),
                 bind_ip: self.config.bind_ip,
                 check_diagnostics: health::check_diagnostics,

@@ -36,8 +36,8 @@ pub(super) async fn watch_name_routing_faults(
             && projects.direct.is_empty();
         let faults = find_name_routing_faults(&projects, &planes);
         reporter.set(NameRoutingFault::ALL.into_iter().filter_map(|kind| {
-            let lasting = faults.intersection(&before);
-            let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
+            let persistent = faults.intersection(&before);
+            let services = persistent.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
             (!services.is_empty())
                 .then(|| kind.to_problem(&format_list_up_to(&services, SERVICES_IN_MESSAGE_MAX)))

@@ -119,17 +119,17 @@ fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
     } else {
         " at an address in SIDECAR_GOSSIP_ALLOW"
     };
-    let by_settings = |keys| advice_by_settings(config, advertised, keys, allowed);
+    let by_settings = |keys| join_advice_with_settings(config, advertised, keys, allowed);
     Some(match security.keys {
-        GossipKeys::Token(_) => advice_by_invitation(config, allowed),
-        GossipKeys::None if config.seeds.is_empty() => advice_by_invitation(config, allowed),
+        GossipKeys::Token(_) => join_advice_with_invitation(config, allowed),
+        GossipKeys::None if config.seeds.is_empty() => join_advice_with_invitation(config, allowed),
         GossipKeys::None => by_settings(""),
         GossipKeys::Given(_) => by_settings(" with the same SIDECAR_GOSSIP_KEY"),
         GossipKeys::File(_) => by_settings(" with a copy of the key file"),
     })
 }
 
-fn advice_by_invitation(config: &Config, allowed: &str) -> String {
+fn join_advice_with_invitation(config: &Config, allowed: &str) -> String {
     // A join line does not contain the gossip label, so the user has to set it on the new host.
     let label = match config.setting(variables::GOSSIP_LABEL.name()) {
         Some(label) if !label.is_default() => format!(" with {}", label.to_shell_assignment()),
@@ -141,7 +141,12 @@ fn advice_by_invitation(config: &Config, allowed: &str) -> String {
     )
 }
 
-fn advice_by_settings(config: &Config, advertised: IpAddr, keys: &str, allowed: &str) -> String {
+fn join_advice_with_settings(
+    config: &Config,
+    advertised: IpAddr,
+    keys: &str,
+    allowed: &str,
+) -> String {
     let port = config.gossip_bind.port();
     let setting = config.setting(variables::BIND_PORT.name());
     let seed = if setting.is_some_and(Setting::is_default) {

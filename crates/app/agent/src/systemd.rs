@@ -22,7 +22,7 @@ use super::join_state::JoinState;
 /// `/ready` waits for, and watchdog pings while the writer behind `commands_tx` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
-    awaited_rx: watch::Receiver<Vec<&'static str>>,
+    pending_rx: watch::Receiver<Vec<&'static str>>,
     join_state_rx: watch::Receiver<JoinState>,
     commands_tx: mpsc::Sender<WriterCommand>,
 ) {
@@ -31,7 +31,7 @@ pub(super) async fn run(
     }
     let ended = tokio::try_join!(
         notify_ready(proxy_ready),
-        notify_status(awaited_rx, join_state_rx),
+        notify_status(pending_rx, join_state_rx),
         notify_watchdog(commands_tx)
     );
     if let Err(error) = ended {
@@ -53,12 +53,12 @@ async fn notify_ready(proxy_ready: CancellationToken) -> io::Result<()> {
 }
 
 async fn notify_status(
-    mut awaited_rx: watch::Receiver<Vec<&'static str>>,
+    mut pending_rx: watch::Receiver<Vec<&'static str>>,
     mut join_state_rx: watch::Receiver<JoinState>,
 ) -> io::Result<()> {
     loop {
         let state = *join_state_rx.borrow_and_update();
-        let text = match awaited_rx.borrow_and_update().as_slice() {
+        let text = match pending_rx.borrow_and_update().as_slice() {
             _ if state.is_excluded() => format!("not ready: {}", state.describe()),
             [] if state == JoinState::Alone => format!("ready, but {}", state.describe()),
             [] => format!(
@@ -69,7 +69,7 @@ async fn notify_status(
         };
         sd_notify::notify(&[NotifyState::Status(&text)])?;
         tokio::select! {
-            Ok(()) = awaited_rx.changed() => {}
+            Ok(()) = pending_rx.changed() => {}
             Ok(()) = join_state_rx.changed() => {}
             else => return Ok(()),
         }

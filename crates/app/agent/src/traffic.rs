@@ -7,7 +7,7 @@ use traffic::{ClusterTraffic, HostTraffic, Recorder};
 use super::Agent;
 
 impl Agent {
-    pub(super) fn start_traffic(
+    pub(super) fn start_traffic_stats(
         &self,
         planes: &PlaneRunner,
         gossip: &memberlist::Handle,
@@ -21,9 +21,10 @@ impl Agent {
             member_tx: None,
         };
         self.spawn(recorder.run(own.clone()));
-        let answering = own.clone();
-        let answer = self.blocking_handler(async move |question| answering.respond(question).await);
-        responder.add_handler(answer);
+        let handler_traffic = own.clone();
+        let handler =
+            self.blocking_handler(async move |query| handler_traffic.respond(query).await);
+        responder.add_handler(handler);
         let gossip = Some(gossip.clone());
         ClusterTraffic { own, gossip }
     }

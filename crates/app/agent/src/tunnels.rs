@@ -38,7 +38,7 @@ impl Agent {
         });
         let shared = SharedPort {
             inherited,
-            entrances,
+            app_channels: entrances,
         };
         let (gossip, events_rx, listener) =
             memberlist::start_on_shared_port(config, delegate, shared).await?;

@@ -27,7 +27,7 @@ const WITHDRAWN_MARKER_FILE: &str = "withdrawn";
 impl Agent {
     /// Starts the task that waits after SIGUSR2 until clients have moved off this host's instances,
     /// and then creates the file that lets the shutdown continue.
-    pub(super) fn start_withdrawal(&self, api: Api) {
+    pub(super) fn start_shutdown_withdrawal(&self, api: Api) {
         let directory = env::var_os("RUNTIME_DIRECTORY");
         let file = directory.map(|directory| Path::new(&directory).join(WITHDRAWN_MARKER_FILE));
         if let Some(file) = &file {

@@ -9,10 +9,10 @@ use cluster_state::{
     departures::Departures,
     drains::drains_file::{self, StoredDrains, WriteStatus},
     replica::Replica,
-    route_ack::RoutedState,
+    route_ack::AppliedRoutes,
     state_machine::{ClusterCounters, ClusterMachine, MemberChange},
     writer::{
-        self, CatalogWriter, DrainRequest, HoldRequest, HostDrainRequest, RoutingRequest,
+        self, CatalogWriter, ConfirmRoutingRequest, DrainRequest, HoldRequest, HostDrainRequest,
         WriterCommand, WriterReceivers, WriterSenders, claims_file,
     },
 };
@@ -37,10 +37,10 @@ pub(super) struct WriterHandle {
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
     pub(super) hold_tx: mpsc::Sender<HoldRequest>,
-    pub(super) routing_tx: mpsc::Sender<RoutingRequest>,
+    pub(super) routing_tx: mpsc::Sender<ConfirmRoutingRequest>,
     pub(super) drains_written_rx: watch::Receiver<WriteStatus>,
     /// Tells the writer which catalog version the data plane has applied.
-    pub(super) routed_tx: watch::Sender<RoutedState>,
+    pub(super) routed_tx: watch::Sender<AppliedRoutes>,
     pub(super) counters: Arc<ClusterCounters>,
     pub(super) departures: Departures,
     pub(super) homes: HomeManager,
@@ -61,7 +61,7 @@ impl Agent {
         let (host_drain_tx, host_drain_rx) = mpsc::channel(16);
         let (hold_tx, hold_rx) = mpsc::channel(16);
         let (routing_tx, routing_rx) = mpsc::channel(64);
-        let (routed_tx, routed_rx) = watch::channel(RoutedState::default());
+        let (routed_tx, routed_rx) = watch::channel(AppliedRoutes::default());
         let (kept_tx, kept_rx) = watch::channel(StoredDrains::default());
         let (written_tx, drains_written_rx) = watch::channel(WriteStatus::default());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
@@ -81,12 +81,12 @@ impl Agent {
         let mut replica = Replica::new(name, cluster, sources, writer::now())
             .with_drains(kept.map(|kept| kept.drains.clone()), writer::now())
             .with_host_drain(kept.and_then(|kept| kept.host), writer::now())
-            .with_uptime(writer::suspend::boot_time(), writer::now())
+            .with_uptime(writer::suspend::time_since_boot(), writer::now())
             .with_local_claims(stored.local_claims.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
         let mut core = ClusterMachine::new(replica, counters.clone(), rand::random());
         if stored.members.had_peers() {
-            core.await_peers(writer::now());
+            core.start_wait_for_restarting_peers(writer::now());
         }
         core.merge_departed(stored.departed.clone(), writer::now());
         let departures = Departures {
@@ -145,29 +145,29 @@ impl Agent {
         gossip: &Gossip,
         stored: &StoredState,
     ) -> HomeManager {
-        let keeper = HomeManager::new(
+        let home_manager = HomeManager::new(
             gossip.handle.clone(),
             views_rx,
             self.host_tx.clone(),
             stored.directory.clone(),
             stored.homes.clone(),
         );
-        let answering = keeper.clone();
-        let answer = move |question| Some(answering.respond(&question));
-        gossip.responder.add_handler(answer);
+        let handler_state = home_manager.clone();
+        let handler = move |query| Some(handler_state.respond(&query));
+        gossip.responder.add_handler(handler);
         sys::task::spawn_tracked(
             &self.tasks,
-            keeper
+            home_manager
                 .clone()
                 .run_sync(rand::random(), self.shutdown.clone()),
         );
         self.finish_clone_check(
             gossip.clone_check.clone(),
             gossip.handle.clone(),
-            keeper.clone(),
+            home_manager.clone(),
             stored,
         );
-        keeper
+        home_manager
     }
 
     fn start_departure_tracking(
@@ -176,9 +176,9 @@ impl Agent {
         gossip: &Gossip,
         stored: &StoredState,
     ) {
-        let answering = departures.clone();
-        let answer = move |question| answering.respond(question);
-        gossip.responder.add_handler(answer);
+        let handler_state = departures.clone();
+        let handler = move |query| handler_state.respond(query);
+        gossip.responder.add_handler(handler);
         let trust_rx = gossip.keys.as_ref().map(|keys| keys.subscribe());
         let is_expelled = move |name: &str| {
             trust_rx

@@ -33,22 +33,22 @@ pub enum TokenSource {
     /// No tokens: no client on another host may change anything.
     None,
     /// Tokens from the configuration itself; they never change.
-    Given(Tokens),
+    Given(ApiTokens),
     /// Tokens from a file, which is watched for changes.
     File(PathBuf),
 }
 
 /// The tokens that are currently valid.
 #[derive(Clone, Default)]
-pub struct Tokens(Vec<Zeroizing<String>>);
+pub struct ApiTokens(Vec<Zeroizing<String>>);
 
-impl fmt::Debug for Tokens {
+impl fmt::Debug for ApiTokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Tokens({} hidden)", self.0.len())
     }
 }
 
-impl PartialEq for Tokens {
+impl PartialEq for ApiTokens {
     fn eq(&self, other: &Self) -> bool {
         let same = |(ours, theirs): (&Zeroizing<String>, &Zeroizing<String>)| {
             bool::from(ours.as_bytes().ct_eq(theirs.as_bytes()))
@@ -57,11 +57,11 @@ impl PartialEq for Tokens {
     }
 }
 
-impl Eq for Tokens {}
+impl Eq for ApiTokens {}
 
-impl Tokens {
+impl ApiTokens {
     /// A single token; `None` if the format is invalid.
-    pub fn single(text: &str) -> Option<Self> {
+    pub fn from_single_token(text: &str) -> Option<Self> {
         is_well_formed_token(text).then(|| Self(vec![Zeroizing::new(text.to_owned())]))
     }
 
@@ -99,7 +99,7 @@ enum TokenFileError {
 }
 
 /// Parses a token file: one token per line. Blank lines and lines that begin with `#` are ignored.
-fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
+fn parse_token_file(path: &Path, text: &str) -> Result<ApiTokens, TokenFileError> {
     let (path, mut tokens) = (path.to_owned(), Vec::new());
     for (line, token) in secret_file::content_lines(text) {
         if !is_well_formed_token(token) {
@@ -108,7 +108,7 @@ fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
         tokens.push(Zeroizing::new(token.to_owned()));
     }
     match tokens.len() {
-        1..=TOKENS_MAX => Ok(Tokens(tokens)),
+        1..=TOKENS_MAX => Ok(ApiTokens(tokens)),
         number => Err(TokenFileError::Number { path, number }),
     }
 }
@@ -116,19 +116,19 @@ fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
 fn parse_read_result(
     path: &Path,
     read: io::Result<Zeroizing<String>>,
-) -> Result<Tokens, TokenFileError> {
+) -> Result<ApiTokens, TokenFileError> {
     let text = read.map_err(|error| TokenFileError::Read {
         path: path.to_owned(),
         error,
     })?;
-    parse_file(path, &text)
+    parse_token_file(path, &text)
 }
 
 /// Reloads the token file whenever it changes and publishes its tokens, until `shutdown`. Before
 /// the first successful read there are no tokens, so no token is accepted.
 pub async fn watch_token_file(
     path: PathBuf,
-    tokens_tx: watch::Sender<Arc<Tokens>>,
+    tokens_tx: watch::Sender<Arc<ApiTokens>>,
     shutdown: CancellationToken,
 ) {
     secret_file::watch_and_reload(path.clone(), shutdown, |text| {
@@ -164,7 +164,7 @@ mod tests {
     fn only_exact_tokens_are_accepted() {
         let path = Path::new("/tokens");
         let text = format!("# rotated in May\n\n  {ONE}  \r\n{OTHER}\n");
-        let tokens = parse_file(path, &text).unwrap();
+        let tokens = parse_token_file(path, &text).unwrap();
         assert!(tokens.accepts(ONE.as_bytes()) && tokens.accepts(OTHER.as_bytes()));
         for wrong in [
             "",
@@ -175,7 +175,7 @@ mod tests {
         ] {
             assert!(!tokens.accepts(wrong.as_bytes()), "{wrong}");
         }
-        assert!(!Tokens::default().accepts(b""));
+        assert!(!ApiTokens::default().accepts(b""));
     }
 
     #[test]
@@ -187,7 +187,7 @@ mod tests {
             ("# none\n", "has 0 tokens"),
             (&format!("{ONE}\n").repeat(17), "has 17 tokens"),
         ] {
-            let error = parse_file(path, text).unwrap_err().to_string();
+            let error = parse_token_file(path, text).unwrap_err().to_string();
             assert!(
                 error.contains("/tokens") && error.contains(expected),
                 "{error}"
@@ -197,7 +197,10 @@ mod tests {
                 "{error}"
             );
         }
-        let debug = format!("{:?}", TokenSource::Given(Tokens::single(ONE).unwrap()));
+        let debug = format!(
+            "{:?}",
+            TokenSource::Given(ApiTokens::from_single_token(ONE).unwrap())
+        );
         assert!(!debug.contains("0123"), "{debug}");
     }
 
@@ -205,13 +208,13 @@ mod tests {
     async fn token_file_changes_are_applied() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("tokens");
-        let (tokens_tx, mut tokens_rx) = watch::channel(Arc::new(Tokens::default()));
+        let (tokens_tx, mut tokens_rx) = watch::channel(Arc::new(ApiTokens::default()));
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(watch_token_file(path.clone(), tokens_tx, shutdown.clone()));
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write(ONE);
         let accepts =
-            |token: &'static str| move |tokens: &Arc<Tokens>| tokens.accepts(token.as_bytes());
+            |token: &'static str| move |tokens: &Arc<ApiTokens>| tokens.accepts(token.as_bytes());
         tokens_rx.wait_for(accepts(ONE)).await.unwrap();
         // An invalid file changes nothing; the next valid one is applied.
         write("short");

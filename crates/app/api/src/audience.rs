@@ -5,7 +5,7 @@
 //! every text that derives from a check is replaced as a whole. Each function that returns such a
 //! text takes an [`Audience`].
 
-use health::{CheckEvidence, CheckStatus};
+use health::{CheckResultReport, CheckStatus};
 use problem::Problem;
 
 /// Placeholder for redacted text.
@@ -43,7 +43,7 @@ impl Audience {
             fall: check.fall,
             status: check.status,
             in_a_row: check.in_a_row,
-            last: check.last.as_ref().map(|last| CheckEvidence {
+            last: check.last.as_ref().map(|last| CheckResultReport {
                 healthy: last.healthy,
                 at: last.at.clone(),
                 ended: last.ended,

@@ -24,7 +24,7 @@ type PortKey<'a> = (&'a str, &'a str, u16, u16);
 
 /// Returns a copy of the snapshot in which static file entries that name this host have loopback
 /// addresses.
-pub(crate) fn for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
+pub(crate) fn snapshot_for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
     let mut local = snapshot.clone();
     let loopback = loopback_addresses(snapshot, host);
     if loopback.is_empty() {
@@ -34,7 +34,7 @@ pub(crate) fn for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapsho
         let replaced = Vec::from_iter(
             records
                 .services()
-                .map(|record| with_addresses(record, &loopback)),
+                .map(|record| with_port_addresses(record, &loopback)),
         );
         if replaced.iter().all(Option::is_none) {
             continue;
@@ -42,7 +42,7 @@ pub(crate) fn for_local_client(snapshot: &Snapshot, host: &LocalHost) -> Snapsho
         let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
         for (record, replaced) in records.services().zip(replaced) {
             let record = replaced.map_or_else(|| record.clone(), Arc::new);
-            state.add_mirrored(record, Instant::now());
+            state.add_mirrored_record(record, Instant::now());
         }
         if let Some(mirrored) = state.snapshot().hosts.get(name) {
             let mut mirrored = HostRecords::clone(mirrored);
@@ -93,7 +93,10 @@ fn loopback_addresses<'a>(
 
 /// Returns a copy of the record with its ports' addresses replaced from `addresses`; `None` if no
 /// port matches.
-fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -> Option<Service> {
+fn with_port_addresses(
+    record: &Service,
+    addresses: &BTreeMap<PortKey<'_>, IpAddr>,
+) -> Option<Service> {
     let address_of = |port: &Port| {
         addresses
             .get(&port_key(record, port))
@@ -148,7 +151,7 @@ mod tests {
             record("b", "10.0.0.2", ALIVE, "host"),
             record("c", "10.0.0.3", ALIVE, ""),
         ] {
-            state.add_mirrored(record, Instant::now());
+            state.add_mirrored_record(record, Instant::now());
         }
         let loopback = "127.0.1.1".parse().unwrap();
         let host = LocalHost {
@@ -158,7 +161,7 @@ mod tests {
             loopback_ports: [((Protocol::Tcp, 6379), loopback)].into(),
             ..LocalHost::default()
         };
-        let local = for_local_client(state.snapshot(), &host);
+        let local = snapshot_for_local_client(state.snapshot(), &host);
         Vec::from_iter(
             local
                 .services()

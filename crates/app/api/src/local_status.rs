@@ -14,7 +14,7 @@ use proxy::{builtin::PlaneStatus, plane::Reports};
 
 use crate::{
     audience::Audience,
-    schema::{CheckStatus, Local, SourceStatus},
+    schema::{CheckStatus, LocalStatusResponse, SourceStatus},
     webhooks::ListenerStatus,
 };
 
@@ -81,13 +81,13 @@ impl LocalStatus {
     }
 
     /// Builds the `/api/v2/local` response, redacted for `audience`.
-    pub(crate) fn to_response(&self, audience: Audience) -> Local {
+    pub(crate) fn to_response(&self, audience: Audience) -> LocalStatusResponse {
         let (planes, sources) = (&self.planes, self.sources());
         let mut checks = BTreeMap::new();
         for (id, check) in &self.checks_rx.borrow().by_instance {
             checks.insert(id.clone(), audience.redact_check(check));
         }
-        Local {
+        LocalStatusResponse {
             concealed: audience == Audience::Anonymous,
             problems: self.problems_for(audience),
             sources,

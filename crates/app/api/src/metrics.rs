@@ -95,8 +95,9 @@ struct SampleWriter<'a> {
 
 impl SampleWriter<'_> {
     /// Writes the only sample of a family without labels.
-    fn value(self, value: impl Display) {
-        self.text.write_line(format_args!("{} {value}", self.name));
+    fn write_unlabelled(self, write_unlabelled: impl Display) {
+        self.text
+            .write_line(format_args!("{} {write_unlabelled}", self.name));
     }
 
     /// Writes a sample. `labels` are pairs such as `kind="Tcp"`, separated by commas.
@@ -172,10 +173,10 @@ impl Metrics {
             .add_each(&statuses, |status| by_status.get(status).unwrap_or(&0));
         text.begin_family("Members of the cluster that are not dead, including this host.")
             .gauge("sidecar_members")
-            .value(snapshot.members.size());
+            .write_unlabelled(snapshot.members.size());
         text.begin_family("Published snapshots of the catalog.")
             .counter("sidecar_catalog_snapshots_total")
-            .value(snapshot.version);
+            .write_unlabelled(snapshot.version);
         let view = self.views_rx.borrow().clone();
         outages::render(&view, text);
     }
@@ -213,7 +214,7 @@ impl Metrics {
             .add_each(&rows, |(source, _)| source.instances);
         text.begin_family("Containers or files with remarks in /api/v2/local.")
             .gauge("sidecar_source_remarks")
-            .add_each(&rows, |(_, remarks)| *remarks);
+            .add_each(&rows, |(_, warnings)| *warnings);
     }
 
     fn write_webhook_listeners(&self, text: &mut MetricsText) {
@@ -267,18 +268,18 @@ impl Metrics {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         text.begin_family("Records received from peers.")
             .counter("sidecar_records_received_total")
-            .value(read(&counters.records_received));
+            .write_unlabelled(read(&counters.records_received));
         text.begin_family("Records that could not be decoded.")
             .counter("sidecar_records_undecodable_total")
-            .value(read(&counters.records_undecodable));
+            .write_unlabelled(read(&counters.records_undecodable));
         text.begin_family(
             "Records rejected because of their timestamp, or because their host has too many.",
         )
         .counter("sidecar_records_rejected_total")
-        .value(read(&counters.records_rejected));
+        .write_unlabelled(read(&counters.records_rejected));
         text.begin_family("Records sent, including forwarded ones.")
             .counter("sidecar_records_broadcast_total")
-            .value(read(&counters.records_broadcast));
+            .write_unlabelled(read(&counters.records_broadcast));
         let help = "State exchanges that this host started with other agents (not Go Sidecars), \
                     by whether both states matched.";
         let mut exchanges = text.begin_family(help).counter("sidecar_exchanges_total");
@@ -286,16 +287,16 @@ impl Metrics {
         exchanges.add("result=\"different\"", read(&counters.exchanges_different));
         text.begin_family("Changes of the catalog that were published.")
             .counter("sidecar_changes_total")
-            .value(read(&counters.changes));
+            .write_unlabelled(read(&counters.changes));
         text.begin_family("Reports that another live host uses this host's name.")
             .counter("sidecar_name_conflicts_total")
-            .value(read(&counters.name_conflicts));
+            .write_unlabelled(read(&counters.name_conflicts));
         let correction = counters.clock_correction_seconds.load(Ordering::Relaxed);
         let help =
             "Correction added to this host's clock; 0 while it agrees with the cluster's time.";
         text.begin_family(help)
             .gauge("sidecar_clock_correction_seconds")
-            .value(correction);
+            .write_unlabelled(correction);
     }
 }
 

@@ -38,7 +38,7 @@ pub struct StaticFilePreview {
     /// hosts.
     pub(crate) routes: Routes,
     /// Warnings about questionable settings of the services.
-    pub(crate) remarks: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// Reads the static file `file` as an agent with this configuration would. The inner error means
@@ -56,7 +56,10 @@ pub async fn preview_file(
         hostname: config.node_name.clone(),
         advertise_ip,
     };
-    let StaticServices { instances, remarks } = match static_file::read(&source).await {
+    let StaticServices {
+        instances,
+        warnings,
+    } = match static_file::read(&source).await {
         Ok(instances) => instances,
         Err(error) => return Ok(Err(error)),
     };
@@ -71,23 +74,23 @@ pub async fn preview_file(
         path: source.path.clone(),
         services: Vec::new(),
         routes: Routes::default(),
-        remarks: remarks.iter().map(ToString::to_string).collect(),
+        warnings: warnings.iter().map(ToString::to_string).collect(),
     };
     let free = free_service_port(&instances);
     let mut names = DnsNames::new(Resolver::default(), &source, watch::Sender::default());
     names.track_names(&instances, DNS_LOOKUP_TIMEOUT).await;
     preview
-        .remarks
+        .warnings
         .extend(names.problems().iter().map(ToString::to_string));
     for mut instance in instances {
         names.apply_addresses(&mut instance);
-        let remarks = &mut preview.remarks;
-        remarks.extend(unrouted_warning(&instance.service, free));
+        let warnings = &mut preview.warnings;
+        warnings.extend(unrouted_warning(&instance.service, free));
         let check = health::preview_check_status(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
         let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
-        preview.remarks.extend(notices);
+        preview.warnings.extend(notices);
         let service = Service {
             status: Status::Alive,
             updated: now.wall,
@@ -154,7 +157,7 @@ pub fn outcome_to_json(
                 "file": preview.path.display().to_string(),
                 "services": services.collect::<Result<Vec<_>, serde_json::Error>>()?,
                 "routing": routes_response::build(&preview.routes),
-                "remarks": preview.remarks,
+                "remarks": preview.warnings,
             })
         }
         Err(error) => {

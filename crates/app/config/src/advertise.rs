@@ -6,8 +6,10 @@ use std::{
 };
 
 use net::{
-    advertise::{AdvertisedAddress, SeedRoute, SelectionRule, best_candidates, choose_address},
-    interfaces::{interfaces, source_towards},
+    advertise::{
+        AdvertisedAddress, SeedRoute, SelectionRule, best_advertise_candidates, choose_address,
+    },
+    interfaces::{interfaces, source_address_for},
     resolver::Resolver,
 };
 use problem::Problem;
@@ -16,9 +18,9 @@ use tokio::time::Instant;
 use super::{Config, Seed};
 
 /// Interval between DNS lookups of the seeds.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+const SEED_RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for resolving all seeds once.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+const SEED_RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Selects the advertised address according to the agent's settings.
 #[derive(Debug)]
@@ -77,7 +79,7 @@ impl AddressSelector {
         let fits = |ip: &IpAddr| ip.is_ipv4() || !self.is_v4_only;
         let routes = seeds.filter(fits).map(|seed| SeedRoute {
             seed,
-            source: source_towards(seed),
+            source: source_address_for(seed),
         });
         let mut interfaces = interfaces();
         for interface in &mut interfaces {
@@ -86,18 +88,18 @@ impl AddressSelector {
         choose_address(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
     }
 
-    /// Refreshes the seeds' IP addresses once [`RESOLVE_INTERVAL`] has passed. After a failed
+    /// Refreshes the seeds' IP addresses once [`SEED_RESOLVE_INTERVAL`] has passed. After a failed
     /// lookup, the next call tries again.
     async fn resolve_seeds(&mut self) {
         if self
             .resolved_at
-            .is_some_and(|at| at.elapsed() < RESOLVE_INTERVAL)
+            .is_some_and(|at| at.elapsed() < SEED_RESOLVE_INTERVAL)
         {
             return;
         }
         let mut addresses = Vec::new();
         let mut is_complete = true;
-        let deadline = Instant::now() + RESOLVE_TIMEOUT;
+        let deadline = Instant::now() + SEED_RESOLVE_TIMEOUT;
         for seed in &self.seeds {
             let lookup = self.resolver.lookup_socket_addresses(&seed.host, seed.port);
             match tokio::time::timeout_at(deadline, lookup).await {
@@ -135,7 +137,7 @@ pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
         return Vec::new();
     }
     let exclude = AddressSelector::new(config, Resolver::default()).exclude;
-    let mut others = best_candidates(&interfaces(), &exclude);
+    let mut others = best_advertise_candidates(&interfaces(), &exclude);
     others.retain(|ip| *ip != chosen);
     others
 }

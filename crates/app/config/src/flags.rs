@@ -54,7 +54,7 @@ impl FromArgMatches for SettingFlags {
             let name = variable.flag?.long;
             (matches.value_source(name)? == ValueSource::CommandLine).then_some(())?;
             let values = matches.get_raw(name)?.filter_map(|value| value.to_str());
-            let values = Vec::from_iter(values.map(without_invisible_edges).map(str::to_owned));
+            let values = Vec::from_iter(values.map(trim_invisible_chars).map(str::to_owned));
             // An empty flag does not override the variable, as in Go Sidecar.
             (!values.concat().is_empty()).then_some((name, values))
         });
@@ -156,11 +156,11 @@ pub fn environment() -> BTreeMap<String, String> {
 /// Removes surrounding quotes and invisible characters from the values, as [`environment`] does.
 pub(super) fn normalise_values(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let commands = VARIABLES.iter().filter(|variable| variable.is_command);
-    let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
+    let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.haproxy_api_name]));
     let variables = variables.into_iter().map(|(name, value)| {
-        let mut value = without_invisible_edges(&value);
+        let mut value = trim_invisible_chars(&value);
         if !commands.contains(&Some(&name)) {
-            value = without_invisible_edges(strip_quotes(value));
+            value = trim_invisible_chars(strip_quotes(value));
         }
         (name, value.to_owned())
     });
@@ -169,7 +169,7 @@ pub(super) fn normalise_values(variables: BTreeMap<String, String>) -> BTreeMap<
 
 /// Trims invisible characters from both ends. A value that consists only of them is kept, as an
 /// empty value has a different meaning.
-fn without_invisible_edges(value: &str) -> &str {
+fn trim_invisible_chars(value: &str) -> &str {
     match value.trim_matches(is_invisible) {
         "" => value,
         visible => visible,
@@ -210,7 +210,7 @@ mod tests {
             (" a ", " a "),
             ("", ""),
         ] {
-            assert_eq!(without_invisible_edges(value), used, "{value:?}");
+            assert_eq!(trim_invisible_chars(value), used, "{value:?}");
         }
     }
 

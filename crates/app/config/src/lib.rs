@@ -358,7 +358,7 @@ impl Config {
             warnings: unknown_variable_warnings(environment),
             has_misnamed_key: environment
                 .iter()
-                .any(|(name, value)| service::is_key_for_unknown_name(name, value)),
+                .any(|(name, value)| service::is_misnamed_gossip_key(name, value)),
             has_stored_line: false,
             user_directories: UserDirectories::default(),
         };
@@ -406,7 +406,11 @@ impl Config {
     /// several agents on one host.
     pub fn unreachable_address_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
-        let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISE_IP_FORMAT);
+        let error = ConfigError::new(
+            ADVERTISE_IP.name(),
+            &advertised,
+            parse::ADVERTISE_IP_EXPECTATION,
+        );
         (!self.gossip_bind.ip().is_loopback()).then_some(error)
     }
 

@@ -30,7 +30,7 @@ use tracing::Level;
 /// Placeholder for a secret.
 pub const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
-pub(super) const ADVERTISE_IP_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
+pub(super) const ADVERTISE_IP_EXPECTATION: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
 /// Maximum TTL of DNS records, in seconds. Clients may use a removed service for that long.
 const DNS_TTL_SECONDS_MAX: u32 = 60;
@@ -165,7 +165,7 @@ pub(super) fn node_name(text: &str) -> Parsed<String> {
 pub(super) fn locality_name(text: &str) -> Parsed<String> {
     let bytes_max = Locality::NAME_BYTES_MAX;
     let expected = format!("at most {bytes_max} letters, digits and characters of \"._-\"");
-    accept_if(text, Locality::is_name(text), &expected)
+    accept_if(text, Locality::is_valid_name(text), &expected)
 }
 
 pub(super) fn boolean(text: &str) -> Parsed<bool> {
@@ -221,7 +221,7 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let parse = |text: &str| unicast_ip(text).filter(|ip| !ip.is_unspecified());
-    optional(text, ADVERTISE_IP_FORMAT, parse)
+    optional(text, ADVERTISE_IP_EXPECTATION, parse)
 }
 
 pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
@@ -369,7 +369,7 @@ pub(super) fn docker_url(text: &str) -> Parsed<String> {
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.
-pub(super) fn namer_is_regex(text: &str) -> Parsed<bool> {
+pub(super) fn uses_regex_naming(text: &str) -> Parsed<bool> {
     match text {
         "docker_label" | "regex" => Ok(text == "regex"),
         _ => Err(invalid_value(None, "docker_label or regex")),

@@ -67,7 +67,7 @@ impl fmt::Debug for Config {
 
 impl fmt::Debug for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={:?}", self.name, self.public_value())
+        write!(f, "{}={:?}", self.name, self.redacted_value())
     }
 }
 
@@ -78,7 +78,7 @@ impl Setting {
     }
 
     /// Returns the value for the API, with commands hidden.
-    pub fn public_value(&self) -> &str {
+    pub fn redacted_value(&self) -> &str {
         if find_variable(self.name).is_some_and(|variable| variable.is_command)
             && !self.value.is_empty()
         {
@@ -96,7 +96,7 @@ impl Setting {
 fn describe_origin(setting: &Setting) -> String {
     match &setting.origin {
         ValueOrigin::Default => "default".to_owned(),
-        ValueOrigin::UserDirectory => user_directories::ORIGIN_LABEL.to_owned(),
+        ValueOrigin::UserDirectory => user_directories::NON_ROOT_DEFAULT_LABEL.to_owned(),
         ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
         ValueOrigin::Variable(name) => format!("environment, {name}"),
         ValueOrigin::Flag(flag) => format!("--{flag}"),
@@ -120,7 +120,7 @@ fn api_settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema
 pub fn settings_response(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
-        settings: api_settings(config, Setting::public_value),
+        settings: api_settings(config, Setting::redacted_value),
         warnings: config.warnings.clone(),
         directory: directory.map(|path| path.display().to_string()),
         network: network_namespace(),

@@ -9,7 +9,7 @@ use sys::subprocess::command::SECRET_VARIABLES;
 use super::{
     ConfigError, Flags, HIDDEN_PLACEHOLDER, Setting, ValueOrigin,
     parse::Parsed,
-    row::{Row, Variable},
+    row::{SettingRow, Variable},
 };
 
 /// Explanation for a value with a trailing comment, which systemd and container runtimes do not
@@ -46,7 +46,7 @@ impl<'a> SettingsReader<'a> {
 
     /// Returns the value of a setting, and records it for printing. No part of a secret appears in
     /// a recorded setting or in an error.
-    pub fn get<T>(&mut self, row: &Row<T>) -> T {
+    pub fn get<T>(&mut self, row: &SettingRow<T>) -> T {
         let Variable { name, default, .. } = row.variable;
         let (mut text, given_as, origin) = self.find_raw_value(&row.variable);
         if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
@@ -83,7 +83,7 @@ impl<'a> SettingsReader<'a> {
             && !row.variable.is_command
             && has_comment(&text)
         {
-            self.report_comment(&given_as, &mut parsed);
+            self.report_trailing_comment(&given_as, &mut parsed);
         }
         let parsed = self.value_or_record_errors(&given_as, &value, parsed);
         self.settings.push(Setting {
@@ -97,7 +97,7 @@ impl<'a> SettingsReader<'a> {
     /// Reports that a value seems to end in a `#` comment: as a hint in the value's first error, or
     /// as a warning if the value is valid. The value is left as it is, because stripping the
     /// comment could, for example, rename a running cluster.
-    fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
+    fn report_trailing_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
         match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
             Some(rejection) => rejection.expected = format!("{}; {TRAILING_COMMENT_HINT}", rejection.expected),
             None => self.warnings.push(format!(
@@ -151,7 +151,7 @@ impl<'a> SettingsReader<'a> {
     }
 
     /// Returns the value and origin that [`Self::get`] recorded for a setting.
-    pub(super) fn setting<T>(&mut self, row: &Row<T>) -> &mut Setting {
+    pub(super) fn setting<T>(&mut self, row: &SettingRow<T>) -> &mut Setting {
         let mut settings = self.settings.iter_mut();
         let setting = settings.find(|setting| setting.name == row.name());
         setting.expect("invariant: a setting is read before others refer to it")
@@ -159,13 +159,13 @@ impl<'a> SettingsReader<'a> {
 
     /// Returns whether a setting has neither a flag nor a variable. The setting must have been
     /// read.
-    pub(super) fn is_unset<T>(&mut self, row: &Row<T>) -> bool {
+    pub(super) fn is_unset<T>(&mut self, row: &SettingRow<T>) -> bool {
         self.setting(row).origin == ValueOrigin::Default
     }
 
     /// Returns whether a setting has a non-empty value, even an invalid one. The setting must have
     /// been read.
-    pub(super) fn has_value<T>(&mut self, row: &Row<T>) -> bool {
+    pub(super) fn has_value<T>(&mut self, row: &SettingRow<T>) -> bool {
         !self.setting(row).value.is_empty()
     }
 
@@ -173,7 +173,7 @@ impl<'a> SettingsReader<'a> {
     /// the parsed value; `None` if the setting was set explicitly.
     pub(super) fn set_implied_default<T>(
         &mut self,
-        row: &Row<T>,
+        row: &SettingRow<T>,
         text: &str,
         source: &str,
     ) -> Option<T> {

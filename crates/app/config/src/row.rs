@@ -5,7 +5,7 @@ use super::parse::Parsed;
 
 /// A setting with the parser of its value.
 #[derive(Debug)]
-pub struct Row<T> {
+pub struct SettingRow<T> {
     pub variable: Variable,
     pub(super) parse: fn(&str) -> Parsed<T>,
 }
@@ -18,7 +18,7 @@ pub struct Variable {
     /// Older variable names that are tried, in order, if `name` is not set.
     pub fallbacks: &'static [&'static str],
     /// Variable that `sidecar haproxy-api` reads instead of `name` and `fallbacks`.
-    pub companion: Option<&'static str>,
+    pub haproxy_api_name: Option<&'static str>,
     /// Command line flag that overrides the variable.
     pub flag: Option<Flag>,
     /// Default value as text; empty for "none".
@@ -60,21 +60,21 @@ pub const fn row<T>(
     name: &'static str,
     default: &'static str,
     parse: fn(&str) -> Parsed<T>,
-) -> Row<T> {
+) -> SettingRow<T> {
     let variable = Variable {
         name,
         fallbacks: &[],
-        companion: None,
+        haproxy_api_name: None,
         flag: None,
         default,
         help: "",
         is_command: false,
         is_unset_if_empty: false,
     };
-    Row { variable, parse }
+    SettingRow { variable, parse }
 }
 
-impl<T> Row<T> {
+impl<T> SettingRow<T> {
     pub const fn name(&self) -> &'static str {
         self.variable.name
     }
@@ -84,8 +84,8 @@ impl<T> Row<T> {
         self
     }
 
-    pub(super) const fn companion_variable(mut self, name: &'static str) -> Self {
-        self.variable.companion = Some(name);
+    pub(super) const fn haproxy_api_variable(mut self, name: &'static str) -> Self {
+        self.variable.haproxy_api_name = Some(name);
         self
     }
 

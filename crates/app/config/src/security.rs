@@ -6,7 +6,7 @@ use api::{api_tokens::TokenSource, http::TlsFiles};
 use keys::{key_file::GossipKeys, token::JoinToken};
 use memberlist::Subnet;
 
-use super::{HIDDEN_PLACEHOLDER, SettingsReader, row::Row, variables::*};
+use super::{HIDDEN_PLACEHOLDER, SettingsReader, row::SettingRow, variables::*};
 
 /// Access control and TLS of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,8 +129,8 @@ impl SettingsReader<'_> {
     /// Reads a secret and the path of a file that holds it; at most one of them may be set.
     fn read_secret_or_file<T>(
         &mut self,
-        secret: &Row<T>,
-        file: &Row<Option<PathBuf>>,
+        secret: &SettingRow<T>,
+        file: &SettingRow<Option<PathBuf>>,
     ) -> (T, Option<PathBuf>) {
         let error_count = self.errors.len();
         let value = self.get(secret);

@@ -35,7 +35,7 @@ pub struct ServiceSettings {
     /// The variables as systemd passes them to the agent.
     variables: BTreeMap<String, String>,
     /// The file and line that set each variable. Variables from the unit file itself have no entry.
-    places: BTreeMap<String, String>,
+    locations: BTreeMap<String, String>,
     /// Problems with lines that have no effect. Lines that set a gossip key are in `ignored_keys`.
     line_problems: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
@@ -129,29 +129,33 @@ impl ServiceSettings {
         }
     }
 
-    fn assign(&mut self, name: String, value: String, place: String) {
-        let unknown = match is_setting(&name) || is_key_for_unknown_name(&name, &value) {
+    fn assign(&mut self, name: String, value: String, location: String) {
+        let unknown = match is_setting(&name) || is_misnamed_gossip_key(&name, &value) {
             true => Vec::new(),
             false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
-            let problem = Problem::warning(PROBLEM_CATEGORY, format!("{place} has no effect"));
+            let problem = Problem::warning(PROBLEM_CATEGORY, format!("{location} has no effect"));
             return self.line_problems.push(problem.because(warning));
         }
         if is_setting(&name) && value.starts_with('$') {
-            let problem =
-                Problem::warning(PROBLEM_CATEGORY, format!("{place}: {name} begins with `$`"))
-                    .because("systemd does not expand variables or commands in this file")
-                    .fix("write the value itself, and restart the service");
+            let problem = Problem::warning(
+                PROBLEM_CATEGORY,
+                format!("{location}: {name} begins with `$`"),
+            )
+            .because("systemd does not expand variables or commands in this file")
+            .fix("write the value itself, and restart the service");
             self.line_problems.push(problem);
         }
-        self.places.insert(name.clone(), place);
+        self.locations.insert(name.clone(), location);
         self.variables.insert(name, value);
     }
 
     /// Whether the files have any line that is meant to set a variable.
-    pub fn has_lines(&self) -> bool {
-        !(self.places.is_empty() && self.line_problems.is_empty() && self.ignored_keys.is_empty())
+    pub fn has_assignment_lines(&self) -> bool {
+        !(self.locations.is_empty()
+            && self.line_problems.is_empty()
+            && self.ignored_keys.is_empty())
     }
 
     /// Returns the location of the setting from which the systemd service gets its gossip key.
@@ -164,7 +168,7 @@ impl ServiceSettings {
 
     /// Returns the location of a line that is meant to set a gossip key, even if systemd ignores
     /// that line.
-    pub fn written_key_location(&self) -> Option<String> {
+    pub fn attempted_key_location(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
             .last()
@@ -179,7 +183,7 @@ impl ServiceSettings {
     }
 
     fn location_of(&self, name: &str) -> &str {
-        self.places
+        self.locations
             .get(name)
             .map_or("the unit sidecar.service", String::as_str)
     }
@@ -195,7 +199,7 @@ impl ServiceSettings {
         read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
         let mut variables = normalise_values(self.variables.clone());
-        variables.retain(|name, value| !is_key_for_unknown_name(name, value));
+        variables.retain(|name, value| !is_misnamed_gossip_key(name, value));
         let mut outcome = Config::resolve_with_join_line(
             ResolvePurpose::Agent,
             &Flags::new(),
@@ -234,14 +238,14 @@ impl ServiceSettings {
         problems.extend(
             self.ignored_keys
                 .iter()
-                .filter_map(|line| self.key_problem(line)),
+                .filter_map(|line| self.ignored_key_problem(line)),
         );
         problems.extend(self.line_problems.iter().cloned());
         problems.truncate(PROBLEMS_MAX);
         problems
     }
 
-    fn key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
+    fn ignored_key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
         let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
         match line.reason {
             IgnoreReason::NoText(_) => None,
@@ -251,7 +255,7 @@ impl ServiceSettings {
             _ if has_key => Some(
                 problem
                     .fix("keep only the correct line")
-                    .run("")
+                    .with_command("")
                     .into_warning(),
             ),
             // Only warn: the key may be commented out on purpose, because the cluster has gone back
@@ -278,7 +282,7 @@ impl ServiceSettings {
         let changes =
             names.filter_map(|name| match (self.variables.get(name), running.get(name)) {
                 (None, Some(_)) if are_modified => Some(format!("{name} (removed)")),
-                (Some(new), old) if Some(new) != old && self.places.contains_key(name) => {
+                (Some(new), old) if Some(new) != old && self.locations.contains_key(name) => {
                     Some(format!("{name} ({})", self.location_of(name)))
                 }
                 _ => None,
@@ -303,7 +307,7 @@ fn first_non_text_line(text: &str, entries: &[EnvFileEntry]) -> Option<usize> {
 }
 
 /// Whether a variable with an unknown name seems meant to give the agent a gossip key.
-pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
+pub(super) fn is_misnamed_gossip_key(name: &str, value: &str) -> bool {
     !is_setting(name)
         && (token::contains_token(value)
             || (!value.is_empty() && intended_key_variable(name).is_some()))
@@ -427,7 +431,7 @@ impl IgnoredLine {
         let (script, path) = (shell_quote(&script), shell_quote(path));
         problem
             .fix(remedy)
-            .run(format!("sudo sed -i {script} {path} && {RESTART_COMMAND}"))
+            .with_command(format!("sudo sed -i {script} {path} && {RESTART_COMMAND}"))
     }
 }
 

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// The origin that `sidecar config` and the API show for a setting that uses a user directory.
-pub const ORIGIN_LABEL: &str = "default without root";
+pub const NON_ROOT_DEFAULT_LABEL: &str = "default without root";
 
 /// The per-user directories that a non-root agent uses instead of the system-wide defaults. `None`
 /// keeps the default.
@@ -82,7 +82,7 @@ impl UserDirectories {
         state.retain(|own| {
             private_directory::is_unwritable(default)
                 && StateDirectoryContents::inspect(default)
-                    .is_replaced_by(StateDirectoryContents::inspect(own))
+                    .should_prefer_user_directory(StateDirectoryContents::inspect(own))
         });
         haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
         let mut found = Self::default();
@@ -129,7 +129,7 @@ impl UserDirectories {
     /// is running. It may if that directory already has keys, or if there is no system-wide state
     /// directory. Otherwise the user probably means root's agent, and a new key would create a
     /// second cluster.
-    pub fn may_hold_keys(&self) -> bool {
+    pub fn may_store_gossip_keys(&self) -> bool {
         let has_keys =
             |path: &PathBuf| StateDirectoryContents::inspect(path) == StateDirectoryContents::Keys;
         self.state.as_ref().is_some_and(has_keys) || !Path::new(STATE_DIR.variable.default).exists()
@@ -184,7 +184,7 @@ impl StateDirectoryContents {
 
     /// Returns whether to use the user's state directory instead of the unwritable system-wide one.
     /// `self` describes the contents of the system-wide directory, and `own` those of the user's.
-    fn is_replaced_by(self, own: Self) -> bool {
+    fn should_prefer_user_directory(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
             // Prefer the user's keys. A single run as root leaves state without keys behind, which
@@ -229,13 +229,13 @@ impl Config {
     /// Returns the loopback address to use instead of `bind_ip`, if that address is unavailable and
     /// this agent may do without it. `None` means that `bind_ip` stays.
     pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
-        (self.accepts_loopback() && !bind_address::is_available(bind_ip))
+        (self.allows_loopback_fallback() && !bind_address::is_present_or_addable(bind_ip))
             .then(|| bind_address::loopback_of_same_family(bind_ip))
     }
 
     /// Whether the agent may fall back to loopback. A user's agent serves only that user's
     /// programs, whereas a system-wide agent must also serve containers.
-    fn accepts_loopback(&self) -> bool {
+    fn allows_loopback_fallback(&self) -> bool {
         self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
     }
 }
@@ -336,7 +336,11 @@ mod tests {
             (WithoutKeys, Keys, true),
             (Keys, Keys, false),
         ] {
-            assert_eq!(default.is_replaced_by(own), yields, "{default:?} {own:?}");
+            assert_eq!(
+                default.should_prefer_user_directory(own),
+                yields,
+                "{default:?} {own:?}"
+            );
         }
     }
 
@@ -364,10 +368,14 @@ mod tests {
         assert!(
             config(&[])
                 .with_directories(&directories)
-                .accepts_loopback()
+                .allows_loopback_fallback()
         );
-        assert!(!config(&[]).accepts_loopback());
+        assert!(!config(&[]).allows_loopback_fallback());
         let chosen = config(&[("SIDECAR_BIND_IP", "192.168.168.168")]);
-        assert!(!chosen.with_directories(&directories).accepts_loopback());
+        assert!(
+            !chosen
+                .with_directories(&directories)
+                .allows_loopback_fallback()
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use api::api_tokens::{self, Tokens};
+use api::api_tokens::{self, ApiTokens};
 use discovery::SourceName;
 use drivers::{
     haproxy::{HaproxyMode, HaproxyPools},
@@ -24,14 +24,14 @@ use tracing::Level;
 use super::{
     LogFormat,
     parse::*,
-    row::{FlagArgument::*, Row, Variable, row},
+    row::{FlagArgument::*, SettingRow, Variable, row},
 };
 
 /// Declares one typed constant per setting, to be passed to
 /// [`SettingsReader::get`](super::SettingsReader::get), and the list of all settings.
 macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
-        $(pub const $constant: Row<$value> = $row;)*
+        $(pub const $constant: SettingRow<$value> = $row;)*
         /// All settings, in display order.
         pub const VARIABLES: &[Variable] = &[$($constant.variable),*];
     };
@@ -89,7 +89,7 @@ table! {
     HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
         |text| single_value(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
-    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::TOKEN_FORMAT_TEXT, Tokens::single))
+    API_TOKEN: Option<ApiTokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
     API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
@@ -115,7 +115,7 @@ table! {
                root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
     BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
         .fallbacks(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
-        .companion_variable("HAPROXY_API_HAPROXY_BINDIP")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_BINDIP")
         .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
         .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
                all addresses");
@@ -140,32 +140,32 @@ table! {
         .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
                (classic if a template or command is set)");
     HAPROXY_TEMPLATE_FILE: Option<PathBuf> = row("HAPROXY_TEMPLATE_FILE", "", optional_text)
-        .companion_variable("HAPROXY_API_HAPROXY_TEMPLATE")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_TEMPLATE")
         .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
     HAPROXY_RELOAD_COMMAND: Option<String> = row("HAPROXY_RELOAD_COMMAND", "", optional_text)
         .shell_command()
-        .companion_variable("HAPROXY_API_HAPROXY_RELOADCMD")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_RELOADCMD")
         .help("Classic: shell command that makes HAProxy load the configuration file; if empty, the agent starts a \
                HAProxy that takes over from the one in the pid file");
     HAPROXY_VERIFY_COMMAND: Option<String> = row("HAPROXY_VERIFY_COMMAND", "", optional_text)
         .shell_command()
-        .companion_variable("HAPROXY_API_HAPROXY_VERIFYCMD")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_VERIFYCMD")
         .help("Classic: shell command that checks the configuration file before it is loaded; `haproxy -c -f` if \
                empty");
     HAPROXY_CONFIG_FILE: PathBuf = row("HAPROXY_CONFIG_FILE", "/etc/haproxy.cfg", path)
-        .companion_variable("HAPROXY_API_HAPROXY_CONFIGFILE")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_CONFIGFILE")
         .help("Classic: configuration file that the agent writes");
     HAPROXY_PID_FILE: PathBuf = row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
-        .companion_variable("HAPROXY_API_HAPROXY_PIDFILE")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_PIDFILE")
         .help("Classic: file with HAProxy's process IDs; the admin socket haproxy_stats.sock is in the same directory");
     HAPROXY_USER: String = row("HAPROXY_USER", "haproxy", single_word)
-        .companion_variable("HAPROXY_API_HAPROXY_USER")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_USER")
         .help("User HAProxy runs as");
     HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", single_word)
-        .companion_variable("HAPROXY_API_HAPROXY_GROUP")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_GROUP")
         .help("Group HAProxy runs as");
     HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", boolean)
-        .companion_variable("HAPROXY_API_HAPROXY_USEHOSTNAMES")
+        .haproxy_api_variable("HAPROXY_API_HAPROXY_USEHOSTNAMES")
         .help("Classic: use hostnames instead of addresses for endpoints");
     HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", single_word)
         .help("HAProxy binary, by name or path");
@@ -216,7 +216,7 @@ table! {
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
     DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)
         .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
-    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", namer_is_regex)
+    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", uses_regex_naming)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
     SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
         |text| single_value(text, "the name of a label", non_empty))

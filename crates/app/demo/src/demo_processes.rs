@@ -62,11 +62,11 @@ const SAMPLE_SERVICES: &[SampleServiceSpec] = &[
 
 /// A child process, and the command to restart it.
 struct Process {
-    title: String,
+    display_name: String,
     command: Command,
     child: Child,
     /// Time at which the child's exit was noticed.
-    ended: Option<Instant>,
+    exited_at: Option<Instant>,
 }
 
 /// All processes of the demo, and their temporary directory, which is removed with them.
@@ -172,11 +172,11 @@ impl DemoProcesses {
     /// Starts this program as a child.
     fn spawn_child(
         &mut self,
-        title: String,
+        display_name: String,
         arguments: &[String],
         environment: &[(&str, String)],
     ) -> anyhow::Result<()> {
-        let path = self.directory.join(title.replace(' ', "-") + ".log");
+        let path = self.directory.join(display_name.replace(' ', "-") + ".log");
         let log = File::options().create(true).append(true).open(&path);
         let log = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = Command::new(std::env::current_exe().context("cannot find this binary")?);
@@ -195,17 +195,17 @@ impl DemoProcesses {
             .stdout(Stdio::null())
             .stderr(log);
         self.processes.push(Process {
-            child: spawn(&mut command, &title)?,
-            title,
+            child: spawn(&mut command, &display_name)?,
+            display_name,
             command,
-            ended: None,
+            exited_at: None,
         });
         Ok(())
     }
 
     /// Checks that every address and port is free, so that an error appears here and not in three
     /// log files.
-    pub(super) fn check_ports() -> anyhow::Result<()> {
+    pub(super) fn ensure_ports_are_free() -> anyhow::Result<()> {
         for host in HOST_NUMBERS {
             let ip = IpAddr::from(host_ip(host));
             let gossip = gossip_address(host);
@@ -230,15 +230,16 @@ impl DemoProcesses {
     pub(super) fn restart_exited(&mut self) -> anyhow::Result<Vec<String>> {
         let mut lines = Vec::new();
         for process in &mut self.processes {
-            let title = &process.title;
-            match (process.child.try_wait()?, process.ended) {
+            let display_name = &process.display_name;
+            match (process.child.try_wait()?, process.exited_at) {
                 (Some(status), None) => {
-                    process.ended = Some(Instant::now());
-                    lines.push(format!("{title} exited: {status}"));
+                    process.exited_at = Some(Instant::now());
+                    lines.push(format!("{display_name} exited: {status}"));
                 }
                 (_, Some(ended)) if ended.elapsed() >= RESTART_DELAY => {
-                    (process.child, process.ended) = (spawn(&mut process.command, title)?, None);
-                    lines.push(format!("{title} restarted, pid {}", process.pid()));
+                    (process.child, process.exited_at) =
+                        (spawn(&mut process.command, display_name)?, None);
+                    lines.push(format!("{display_name} restarted, pid {}", process.pid()));
                 }
                 _ => {}
             }
@@ -293,10 +294,15 @@ Ctrl-C stops the demo. Logs are in {directory}.
     /// directory.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
         self.processes.iter().for_each(Process::terminate);
-        for Process { title, child, .. } in &mut self.processes {
+        for Process {
+            display_name,
+            child,
+            ..
+        } in &mut self.processes
+        {
             if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let killed = child.kill().await;
-                killed.with_context(|| format!("cannot stop {title}"))?;
+                killed.with_context(|| format!("cannot stop {display_name}"))?;
             }
         }
         fs::remove_dir_all(&self.directory)
@@ -319,9 +325,9 @@ impl Process {
     }
 }
 
-fn spawn(command: &mut Command, title: &str) -> anyhow::Result<Child> {
+fn spawn(command: &mut Command, display_name: &str) -> anyhow::Result<Child> {
     let child = command.spawn();
-    child.with_context(|| format!("cannot start {title}"))
+    child.with_context(|| format!("cannot start {display_name}"))
 }
 
 fn bind_error(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyhow::Error {

@@ -34,7 +34,7 @@ pub async fn run() -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     // SIGHUP means that the terminal was closed.
     let mut hangups_rx = signals.reloads_tx.subscribe();
-    DemoProcesses::check_ports()?;
+    DemoProcesses::ensure_ports_are_free()?;
     let mut processes = DemoProcesses::start()?;
     print("starting three agents and five instances of two services ...\n\n");
 
@@ -44,12 +44,13 @@ pub async fn run() -> anyhow::Result<()> {
         sys::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
     let mut observer = PropagationObserver::new(HOST_NUMBERS.map(node_name).collect());
-    let served = load_generator::wait_until_served();
+    let served = load_generator::wait_until_services_respond();
     tokio::pin!(served);
     let mut is_introduced = false;
     let mut check_timer = tokio::time::interval(CHILD_CHECK_INTERVAL);
     loop {
-        let are_all_alive = observer.count_if_all_alive() == Some(DemoProcesses::instance_count());
+        let are_all_alive =
+            observer.instance_count_if_all_alive() == Some(DemoProcesses::instance_count());
         let lines = tokio::select! {
             _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,

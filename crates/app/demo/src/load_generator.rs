@@ -5,26 +5,26 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::demo_processes::{HELLO_SERVICE_PORT, HOST_NUMBERS, WORLD_SERVICE_PORT, service_url};
-use crate::sample_service::{client, responds};
+use crate::sample_service::{client, request_succeeds};
 
 /// Interval between requests to a service that does not respond yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The hosts whose proxies receive generated requests, each with the interval between requests.
 /// Host 1 is left out, so that the user's own requests through it visibly go round-robin.
-const LOAD_HOSTS: [(u8, Duration); 2] = [
+const REQUEST_INTERVAL_BY_HOST: [(u8, Duration); 2] = [
     (2, Duration::from_millis(150)),
     (3, Duration::from_millis(300)),
 ];
 
 /// Returns once every service responds through the proxy of every host.
-pub(super) async fn wait_until_served() {
+pub(super) async fn wait_until_services_respond() {
     let client = client();
     // Wait for "world" first: "hello" calls it, and a call that comes too early would show up as an
     // error.
     for service_port in [WORLD_SERVICE_PORT, HELLO_SERVICE_PORT] {
         for host in HOST_NUMBERS {
             let url = service_url(host, service_port);
-            while !responds(&client, &url).await {
+            while !request_succeeds(&client, &url).await {
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -33,17 +33,20 @@ pub(super) async fn wait_until_served() {
 
 /// Spawns tasks that send requests to the "hello" service until the program ends.
 pub(super) fn start() {
-    for (host, pause) in LOAD_HOSTS {
-        sys::task::spawn(send_requests(service_url(host, HELLO_SERVICE_PORT), pause));
+    for (host, interval) in REQUEST_INTERVAL_BY_HOST {
+        sys::task::spawn(send_requests(
+            service_url(host, HELLO_SERVICE_PORT),
+            interval,
+        ));
     }
 }
 
-async fn send_requests(url: String, pause: Duration) {
+async fn send_requests(url: String, interval: Duration) {
     let client = client();
     loop {
         // Ignore failures: users break the services on purpose, and the agents count the failed
         // requests.
-        responds(&client, &url).await;
-        sleep(pause).await;
+        request_succeeds(&client, &url).await;
+        sleep(interval).await;
     }
 }

@@ -84,7 +84,7 @@ impl PropagationObserver {
     }
 
     /// Returns the number of instances once all agents agree that all are alive.
-    pub(super) fn count_if_all_alive(&self) -> Option<usize> {
+    pub(super) fn instance_count_if_all_alive(&self) -> Option<usize> {
         let is_settled = self.complete && self.pending.is_empty();
         let alive = self.agreed.values().all(|status| *status == Status::Alive);
         (is_settled && alive).then_some(self.agreed.len())
@@ -106,10 +106,10 @@ impl PropagationObserver {
             // Wait for a restarted agent's own first report. The other agents may learn of its
             // instances by gossip before that report arrives here.
             let mut agents = self.names.iter().zip(&self.views);
-            let is_awaited = pending.to == Status::Alive
+            let awaits_own_report = pending.to == Status::Alive
                 && agents.any(|(name, view)| *name == key.0 && view.is_none());
             let mut views = self.views.iter().flatten();
-            !is_awaited
+            !awaits_own_report
                 && views.all(|view| {
                     view.get(key)
                         .is_some_and(|(_, status)| *status == pending.to)
@@ -182,7 +182,11 @@ mod tests {
         ] {
             let at = start + Duration::from_millis(millis);
             assert_eq!(observer.record(agent, at, view).join("|"), lines);
-            assert_eq!(observer.count_if_all_alive(), all_alive, "at {millis} ms");
+            assert_eq!(
+                observer.instance_count_if_all_alive(),
+                all_alive,
+                "at {millis} ms"
+            );
         }
     }
 }

@@ -40,7 +40,7 @@ struct SampleService {
 }
 
 #[derive(Debug, Deserialize)]
-struct NewHealth {
+struct SetHealthQuery {
     status: u16,
 }
 
@@ -79,13 +79,13 @@ pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Re
     }
 }
 
-/// Returns a client for [`responds`].
+/// Returns a client for [`request_succeeds`].
 pub(crate) fn client() -> HttpClient {
     HttpClient::new(Dialer::new(Resolver::default()))
 }
 
 /// Calls a sample service, and returns whether that succeeds.
-pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
+pub(crate) async fn request_succeeds(client: &HttpClient, url: &str) -> bool {
     let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
     response.is_ok_and(|response| response.status == 200)
 }
@@ -94,7 +94,7 @@ async fn respond(State(service): State<Arc<SampleService>>) -> String {
     for url in &service.calls {
         // Ignore a failed call. Otherwise, stopping one agent in the demo would look like failed
         // requests on all hosts.
-        responds(&service.client, url).await;
+        request_succeeds(&service.client, url).await;
     }
     format!("{}\n", service.name)
 }
@@ -105,7 +105,7 @@ async fn report_health(State(service): State<Arc<SampleService>>) -> StatusCode 
 
 async fn set_health(
     State(service): State<Arc<SampleService>>,
-    Query(new): Query<NewHealth>,
+    Query(new): Query<SetHealthQuery>,
 ) -> (StatusCode, String) {
     let status = new.status;
     if StatusCode::from_u16(status).is_err() {

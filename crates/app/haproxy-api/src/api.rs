@@ -76,15 +76,15 @@ async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Respon
 
 async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
     let haproxy = api.reports.haproxy_status().unwrap_or_default();
-    let mut troubles = Vec::new();
+    let mut errors = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
-        troubles.push("No HAproxy running!".to_owned());
+        errors.push("No HAproxy running!".to_owned());
     }
     if haproxy.state == State::Failed {
-        troubles.push("Last attempted HAproxy config write failed!".to_owned());
+        errors.push("Last attempted HAproxy config write failed!".to_owned());
     }
-    if !troubles.is_empty() {
-        return error_response(&troubles);
+    if !errors.is_empty() {
+        return error_response(&errors);
     }
     let mirror = api.mirror();
     let document = json!({

@@ -108,7 +108,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         let _ = refetch_tx.try_send(());
     }
     if let Some(authority) = settings.follow.clone() {
-        let silence = source::WATCH_IDLE_MAX;
+        let silence = source::WATCH_IDLE_TIMEOUT;
         sys::task::spawn_in(
             &mut sources,
             source::watch(client, authority, silence, refetch_tx),
@@ -119,7 +119,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_views(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = bind_address::prepare_for_plane(settings.bind_ip, "HAProxy");
+    let (bind, problem) = bind_address::prepare_for_data_plane(settings.bind_ip, "HAProxy");
     sys::task::spawn_in(&mut sources, bind_address::keep_assigned(bind, problem));
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(

@@ -113,7 +113,7 @@ fn add_record(state: &mut CatalogState, mut record: Service, monotonic: Instant)
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.is_private());
     }
-    state.add_mirrored(record.into(), monotonic);
+    state.add_mirrored_record(record.into(), monotonic);
 }
 
 impl PostedState {

@@ -15,7 +15,7 @@ use clap::Args;
 use config::{
     ConfigError, Flags, SettingsReader,
     parse::{from_str, log_level, optional, optional_text, single_value},
-    row::{Row, row},
+    row::{SettingRow, row},
     variables as agent,
 };
 use drivers::haproxy::HaproxyConfig;
@@ -33,19 +33,20 @@ const LOG_LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
 const DEFAULT_AGENT_API_PORT: u16 = 7777;
 
-const BIND_IP: Row<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
+const BIND_IP: SettingRow<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
     single_value(text, "an IP address", from_str)
 });
-const BIND_PORT: Row<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
+const BIND_PORT: SettingRow<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
     single_value(text, "a port", from_str)
 });
-const LOGGING_LEVEL: Row<tracing::Level> =
+const LOGGING_LEVEL: SettingRow<tracing::Level> =
     row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", log_level)
         .fallbacks(&[LOG_LEVEL_VARIABLE]);
-const FOLLOWED_AGENT: Row<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
+const FOLLOWED_AGENT: SettingRow<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
     optional(text, "HOST:PORT of an agent's API", parse_agent_address)
 });
-const STATE_URL: Row<Option<String>> = row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
+const STATE_URL: SettingRow<Option<String>> =
+    row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
 
 type Variables = BTreeMap<String, String>;
 
@@ -100,14 +101,14 @@ pub struct HaproxyApiFlags {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ConfigFile {
-    haproxy_api: ServerTable,
-    haproxy: HaproxyTable,
-    sidecar: SidecarTable,
+    haproxy_api: ServerSection,
+    haproxy: HaproxySection,
+    sidecar: SidecarSection,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct ServerTable {
+struct ServerSection {
     bind_ip: Option<String>,
     bind_port: Option<u16>,
     logging_level: Option<String>,
@@ -115,7 +116,7 @@ struct ServerTable {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct HaproxyTable {
+struct HaproxySection {
     bind_ip: Option<String>,
     template: Option<String>,
     config_file: Option<String>,
@@ -129,7 +130,7 @@ struct HaproxyTable {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct SidecarTable {
+struct SidecarSection {
     state_url: Option<String>,
     subscribe: Vec<String>,
 }
@@ -208,7 +209,7 @@ fn resolve(
     ] {
         let names = variable
             .names()
-            .map(|name| variable.companion.unwrap_or(name));
+            .map(|name| variable.haproxy_api_name.unwrap_or(name));
         let given = names.filter_map(|name| environment.get(name).cloned());
         let text = given.chain(in_file).find(|text| !text.is_empty());
         texts.extend(text.map(|text| (variable.name.to_owned(), text)));

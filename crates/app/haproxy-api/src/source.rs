@@ -18,13 +18,13 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Read timeout after which a watch is reopened, as in the original haproxy-api. It is the only way
 /// to detect a peer that vanished without closing the connection.
-pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
+pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Retry backoff. The original haproxy-api waits 5 s; a maximum of 1 s costs little, and notices a
 /// restarted agent sooner.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// How long a restarted agent gets to learn the cluster state, if that agent has no readiness
 /// endpoint. Go Sidecar has none, and joins the cluster within this time.
-const AGENT_SETTLE_TIME: Duration = Duration::from_secs(10);
+const AGENT_STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Error of a fetch.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ impl StateClient {
         if !reports_readiness
             && self.was_unreachable
             && healthy < previous
-            && responding_since.elapsed() < AGENT_SETTLE_TIME
+            && responding_since.elapsed() < AGENT_STARTUP_GRACE_PERIOD
         {
             return Err(FetchError::Settling { healthy, previous });
         }
@@ -119,10 +119,10 @@ impl StateClient {
             .client
             .get(&url, HeaderMap::new(), FETCH_TIMEOUT)
             .await?;
-        let awaited = String::from_utf8_lossy(&response.body_start);
+        let reason = String::from_utf8_lossy(&response.body_preview);
         match response.status {
             200 => Ok(true),
-            503 => Err(FetchError::NotReady(awaited.trim().to_owned())),
+            503 => Err(FetchError::NotReady(reason.trim().to_owned())),
             _ => Ok(false),
         }
     }
@@ -147,7 +147,7 @@ impl StateClient {
                     }
                 }
             }
-            tokio::time::sleep_until(retries.next_deadline()).await;
+            tokio::time::sleep_until(retries.start_next_delay()).await;
         }
     }
 }
@@ -181,7 +181,7 @@ pub(super) async fn watch(
     let mut retries = RETRY_BACKOFF;
     let mut reporter = Reporter::default();
     loop {
-        let trouble = match client.open(&url, FETCH_TIMEOUT).await {
+        let reason = match client.open(&url, FETCH_TIMEOUT).await {
             Ok(response) if response.status != 200 => format!("status {}", response.status),
             Ok(mut response) => {
                 info!(url = public_url, "watching the agent for changes");
@@ -202,10 +202,8 @@ pub(super) async fn watch(
         };
         let what = format!("cannot watch {public_url} for changes, retrying");
         let remedy = "check that --follow is the API address of a running sidecar agent";
-        reporter.set([Problem::warning("source", what)
-            .because(trouble)
-            .fix(remedy)]);
-        tokio::time::sleep_until(retries.next_deadline()).await;
+        reporter.set([Problem::warning("source", what).because(reason).fix(remedy)]);
+        tokio::time::sleep_until(retries.start_next_delay()).await;
     }
 }
 

@@ -58,7 +58,7 @@ impl PortClaim {
 
     /// Returns the smallest possible claim for the same port, as a lower bound for range queries.
     #[must_use]
-    pub fn first_of_port(&self) -> Self {
+    pub fn lower_bound_for_port(&self) -> Self {
         Self {
             service: String::new(),
             mode: None,
@@ -107,7 +107,7 @@ impl ClaimIndex {
         for (record, step) in [(before, -1), (now, 1)] {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
-            if record.traits.is_in_project() {
+            if record.tags.is_in_project() {
                 self.update_group(ClaimantGroup::InProject(record.name.clone()), &key, step);
             }
             for port in record.port_list() {
@@ -153,7 +153,7 @@ impl ClaimIndex {
     /// Whether any instance that is not a tombstone has a claim that conflicts with `claim`, be
     /// that claim in effect or waiting.
     pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
-        let claims = self.claims.range(claim.first_of_port()..);
+        let claims = self.claims.range(claim.lower_bound_for_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
         // The default mode sorts first, so the range starts there.
         let modes = self

@@ -148,7 +148,7 @@ pub fn content_hash(record: &Service) -> u64 {
         status: _,
         weight,
         locality,
-        traits: _,
+        tags: _,
     } = record;
     let mut hash = Xxh3Default::new();
     let mut add = |field: &str| {
@@ -159,11 +159,11 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    let traits = record.tags_entry();
+    let tags_entry = record.tags_entry();
     for port in ports
         .iter()
         .flatten()
-        .chain(&traits)
+        .chain(&tags_entry)
         .filter_map(Port::to_gossip_entry)
     {
         add(&port.kind);
@@ -231,7 +231,7 @@ mod tests {
             changed(|record| record.ports = Some(Vec::new())),
             changed(|record| (record.name, record.image) = ("we".into(), "bweb:1.0".into())),
             changed(|record| record.weight = Some(1)),
-            changed(|record| record.created = Timestamp::EPOCH.next()),
+            changed(|record| record.created = Timestamp::EPOCH.next_nanosecond()),
             service("a", "2", 1, Status::Alive),
             service("b", "1", 1, Status::Alive),
         ];

@@ -55,12 +55,12 @@ impl RecordEntry {
     /// Creates an entry for `record`. `before` is the entry that it replaces, if any.
     pub(crate) fn new(
         record: Arc<Service>,
-        presence: HostMembership,
+        membership: HostMembership,
         validity: RecordValidity,
         hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
-        let status = match (validity, presence) {
+        let status = match (validity, membership) {
             (RecordValidity::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
             (RecordValidity::Unverified, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
@@ -132,11 +132,11 @@ impl RecordEntry {
 
     /// Returns this record's hash for the digest. Returns 0 if snapshots show a tombstone, because
     /// digests leave tombstones out.
-    pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostMembership) -> u64 {
+    pub(crate) fn digest_hash(&self, identity: IdentityHash, membership: HostMembership) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;
         }
-        let needs_no_refresh = presence == HostMembership::Up(ExpiryPolicy::Membership);
+        let needs_no_refresh = membership == HostMembership::Up(ExpiryPolicy::Membership);
         identity.state_hash(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
@@ -146,8 +146,8 @@ impl RecordEntry {
     /// Returns the time from the record's receipt until its deadline. At the deadline, a live
     /// record expires and a tombstone is deleted. `None` if the record has no deadline, because its
     /// host is down or needs no refreshes.
-    pub(crate) fn lifetime(&self, presence: HostMembership) -> Option<Duration> {
-        match presence {
+    pub(crate) fn time_to_deadline(&self, membership: HostMembership) -> Option<Duration> {
+        match membership {
             HostMembership::Down => None,
             _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
             HostMembership::Up(ExpiryPolicy::Membership) => None,

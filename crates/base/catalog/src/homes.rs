@@ -142,7 +142,7 @@ impl HomeDecision {
 
     /// Whether both decisions name the same home in the same generation. It does not matter which
     /// hosts made them.
-    fn is_same(&self, other: &Self) -> bool {
+    fn has_same_generation_and_host(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
     }
 
@@ -215,7 +215,11 @@ impl Home {
 
     fn merge(&mut self, decisions: &[HomeDecision]) {
         for decision in decisions {
-            match self.0.iter_mut().find(|own| own.is_same(decision)) {
+            match self
+                .0
+                .iter_mut()
+                .find(|own| own.has_same_generation_and_host(decision))
+            {
                 Some(own) => own.merge_duplicate(decision),
                 None => self.0.push(decision.clone()),
             }
@@ -226,7 +230,12 @@ impl Home {
     }
 
     fn shares_decision_with(&self, other: &Self) -> bool {
-        let is_shared = |own: &HomeDecision| other.0.iter().any(|theirs| own.is_same(theirs));
+        let is_shared = |own: &HomeDecision| {
+            other
+                .0
+                .iter()
+                .any(|theirs| own.has_same_generation_and_host(theirs))
+        };
         self.0.iter().any(is_shared)
     }
 }
@@ -253,7 +262,7 @@ impl Homes {
     }
 
     /// Returns a `(service, host)` pair for each service that has a home.
-    pub fn hosts(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn service_host_pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.iter()
             .filter_map(|(service, home)| Some((service, home.host()?)))
     }
@@ -261,7 +270,7 @@ impl Homes {
     /// Whether an instance must not get traffic, because it stores data locally but runs on another
     /// host than the service's home.
     pub fn excludes_from_routing(&self, instance: &Service) -> bool {
-        instance.traits.needs_home()
+        instance.tags.needs_home()
             && self
                 .host_of(&instance.name)
                 .is_some_and(|home| home != instance.hostname)
@@ -296,7 +305,7 @@ impl Homes {
         &mut self,
         service: &str,
         host: Option<&str>,
-        occasion: HomeDecisionMetadata<'_>,
+        metadata: HomeDecisionMetadata<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
         if let Some(name) = names.find(|name| !is_valid_name(name)) {
@@ -316,11 +325,11 @@ impl Homes {
         decisions.push(HomeDecision {
             generation: latest.saturating_add(1),
             host: host.map(str::to_owned),
-            reason: occasion.reason,
-            since: occasion.now,
-            members: occasion.members,
+            reason: metadata.reason,
+            since: metadata.now,
+            members: metadata.members,
             is_replaced: false,
-            by: occasion.by.to_owned(),
+            by: metadata.by.to_owned(),
         });
         self.add(service, &decisions)
     }

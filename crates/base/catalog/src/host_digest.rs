@@ -25,10 +25,10 @@ const FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
 /// as the host wrote them, regardless of its membership state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HostDigest {
-    stamped: u64,
+    with_timestamps: u64,
     /// Hash of the records without their timestamps. Used for hosts that change the timestamp with
     /// every refresh.
-    unstamped: u64,
+    without_timestamps: u64,
 }
 
 impl HostDigest {
@@ -41,17 +41,17 @@ impl HostDigest {
     ) {
         for record in before.into_iter().chain(now) {
             if !record.is_tombstone() {
-                self.stamped ^= identity.state_hash(record.status, Some(record.updated));
-                self.unstamped ^= identity.state_hash(record.status, None);
+                self.with_timestamps ^= identity.state_hash(record.status, Some(record.updated));
+                self.without_timestamps ^= identity.state_hash(record.status, None);
             }
         }
     }
 
     fn root_hash_for_flags(self, flags: u64) -> u64 {
         let root = if flags & FLAG_WITH_TIMESTAMPS == 0 {
-            self.unstamped
+            self.without_timestamps
         } else {
-            self.stamped
+            self.with_timestamps
         };
         root & !FLAGS_MASK
     }

@@ -61,10 +61,10 @@ pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{ExpiryPolicy, MemberKind};
 pub use port::{ClaimState, Port, PortAccess, Protocol};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
-pub use silent::{SILENCE_GRACE, SilenceStage, SilentHost};
+pub use silent::{SILENT_HOST_GRACE_PERIOD, SilenceStage, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    CatalogState, FUTURE_TIMESTAMP_MAX, HOST_TOMBSTONES_MAX, MergeOutcome, Now, RECORD_AGE_MAX,
+    CatalogState, FUTURE_CLOCK_SKEW_MAX, HOST_TOMBSTONES_MAX, MergeOutcome, Now, RECORD_AGE_MAX,
     RecordAuthor, RecordRejection,
 };
 pub use sticky::StickyMode;

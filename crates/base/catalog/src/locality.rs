@@ -15,7 +15,7 @@ impl Locality {
     pub const NAME_BYTES_MAX: usize = 64;
 
     /// Whether a text can be the name of a zone or region: ASCII letters, digits and `._-`.
-    pub fn is_name(text: &str) -> bool {
+    pub fn is_valid_name(text: &str) -> bool {
         text.len() <= Self::NAME_BYTES_MAX
             && text
                 .bytes()
@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn names_are_short_and_plain() {
-        assert!(Locality::is_name("eu-west-1a") && Locality::is_name(""));
-        assert!(!Locality::is_name("a b") && !Locality::is_name(&"x".repeat(65)));
+        assert!(Locality::is_valid_name("eu-west-1a") && Locality::is_valid_name(""));
+        assert!(!Locality::is_valid_name("a b") && !Locality::is_valid_name(&"x".repeat(65)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 const LIST_LENGTH_BOUNDS: RangeInclusive<usize> = 64..=1024;
 /// The list may hold one change for every this many records of the changed host, within
 /// [`LIST_LENGTH_BOUNDS`].
-const RECORDS_PER_LINK: usize = 8;
+const RECORDS_PER_RETAINED_CHANGE: usize = 8;
 
 /// A node in the linked list of recent changes. It identifies a record that was stored or removed.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl RecentChange {
         id: &Arc<str>,
         records: usize,
     ) {
-        let length_max = (records / RECORDS_PER_LINK)
+        let length_max = (records / RECORDS_PER_RETAINED_CHANGE)
             .clamp(*LIST_LENGTH_BOUNDS.start(), *LIST_LENGTH_BOUNDS.end());
         let older = list.take().filter(|older| older.length < length_max);
         *list = Some(Arc::new(Self {

@@ -128,7 +128,7 @@ pub struct Service {
     /// forwards this field.
     pub locality: Option<LocalityPolicy>,
     /// Tags with further properties, which all agent versions relay unchanged.
-    pub traits: Tags,
+    pub tags: Tags,
 }
 
 /// Weight of an instance without an explicit one.
@@ -181,7 +181,7 @@ impl Service {
     /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
     /// way.
     pub(crate) fn tags_entry(&self) -> Option<Port> {
-        let entry = self.traits.to_gossip_entry()?;
+        let entry = self.tags.to_gossip_entry()?;
         let mut ports = self.ports.as_ref()?.iter();
         ports
             .all(|port| port.access != crate::PortAccess::Local)
@@ -191,7 +191,7 @@ impl Service {
     /// Name of the instance's Compose project, if it is [part of one](Tags::is_in_project).
     pub fn project(&self) -> Option<&str> {
         let (project, _) = self.name.rsplit_once('/')?;
-        self.traits.is_in_project().then_some(project)
+        self.tags.is_in_project().then_some(project)
     }
 
     /// Proxy mode; `None` for an unknown one.
@@ -211,7 +211,7 @@ impl Service {
 
     /// Whether other hosts cannot route to one of the instance's ports, because its host has no
     /// gossip key.
-    pub fn lacks_tunnel(&self) -> bool {
+    pub fn has_port_without_tunnel(&self) -> bool {
         self.port_list()
             .iter()
             .any(|port| port.access == crate::PortAccess::Local)
@@ -268,7 +268,7 @@ impl Service {
     }
 
     /// Returns whether any field but the timestamp differs.
-    pub fn differs_materially(&self, other: &Self) -> bool {
+    pub fn differs_ignoring_timestamp(&self, other: &Self) -> bool {
         self.status != other.status || !self.has_same_content(other)
     }
 
@@ -286,7 +286,7 @@ impl Service {
             status: _,
             weight,
             locality,
-            traits,
+            tags: traits,
         } = self;
         *id == other.id
             && *name == other.name
@@ -297,7 +297,7 @@ impl Service {
             && *proxy_mode == other.proxy_mode
             && *weight == other.weight
             && *locality == other.locality
-            && *traits == other.traits
+            && *traits == other.tags
     }
 
     /// Returns whether this record replaces `stored`. The newer timestamp wins; on equal timestamps
@@ -317,8 +317,8 @@ impl Service {
                 return Err(InvalidService::Empty { field });
             }
         }
-        let traits = self.traits.to_gossip_entry();
-        let ports = self.port_list().iter().chain(&traits);
+        let tags_entry = self.tags.to_gossip_entry();
+        let ports = self.port_list().iter().chain(&tags_entry);
         let length = ports.clone().count();
         if length > INSTANCE_PORTS_MAX {
             return Err(InvalidService::TooLong {
@@ -385,7 +385,7 @@ pub(crate) mod tests {
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
-            traits: Tags::default(),
+            tags: Tags::default(),
             status,
         }
     }

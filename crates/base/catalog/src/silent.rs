@@ -3,7 +3,7 @@
 //!
 //! Gossip declares a host dead after about 4 s. Routes switch to other instances at once, since
 //! that is easy to undo. Failing a client's request, moving a sticky session or writing to a backup
-//! instance cannot be undone, so these wait for [`SILENCE_GRACE`].
+//! instance cannot be undone, so these wait for [`SILENT_HOST_GRACE_PERIOD`].
 //!
 //! Each agent keeps its own list of silent hosts, timed by its monotonic clock. Only routing uses
 //! the list; everywhere else their instances appear as tombstones.
@@ -19,10 +19,10 @@ use crate::Service;
 /// How long a host that was declared dead is still expected to return. This covers an outage of 8
 /// s: such an outage ends up to 5 s after the host is declared dead, and gossip needs a few more
 /// seconds until both sides have refuted the reports of their death.
-pub const SILENCE_GRACE: Duration = Duration::from_secs(10);
+pub const SILENT_HOST_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time allowed for a host that was wrongly declared dead to refute that in gossip.
-const REFUTATION_TIME: Duration = Duration::from_secs(2);
+const DEATH_REFUTATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,8 +51,8 @@ impl SilentHost {
     /// When the current stage ends.
     pub(crate) fn deadline(&self) -> Instant {
         match self.stage {
-            SilenceStage::Alleged => self.since + REFUTATION_TIME,
-            SilenceStage::Confirmed => self.since + SILENCE_GRACE,
+            SilenceStage::Alleged => self.since + DEATH_REFUTATION_WINDOW,
+            SilenceStage::Confirmed => self.since + SILENT_HOST_GRACE_PERIOD,
         }
     }
 }

@@ -78,7 +78,7 @@ impl HostRecords {
 
     /// Returns the records as their own host wrote them, ordered by ID. Omits records that have
     /// expired, and all live records if the host is dead.
-    pub fn origin_records(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_as_written(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
             .values()
@@ -86,9 +86,9 @@ impl HostRecords {
         written.map(|entry| &entry.record)
     }
 
-    /// Records of [`HostRecords::origin_records`] that are not tombstones.
+    /// Records of [`HostRecords::records_as_written`] that are not tombstones.
     pub fn live_records(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.origin_records()
+        self.records_as_written()
             .filter(|record| !record.is_tombstone())
     }
 }
@@ -217,7 +217,10 @@ impl Snapshot {
     /// All records in these buckets as their own hosts wrote them, ordered by host and ID. Leaves
     /// out expired records and those of dead hosts.
     pub fn records_in_buckets(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
-        let records = self.hosts.values().flat_map(|host| host.origin_records());
+        let records = self
+            .hosts
+            .values()
+            .flat_map(|host| host.records_as_written());
         records.filter(|record| buckets.contains(&bucket_of(record)))
     }
 
@@ -228,7 +231,7 @@ impl Snapshot {
 
     /// Returns an instance's record as its own host wrote it; `None` if it is unknown, has expired,
     /// or its host is down.
-    pub fn origin_record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn record_as_written(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         let entry = self.hosts.get(hostname)?.entries.get(id)?;
         (!entry.is_derived_tombstone()).then_some(&entry.record)
     }
@@ -257,7 +260,7 @@ impl Snapshot {
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         match RecentChange::changed_between(older.recent.as_ref(), self.recent.as_ref()) {
             Some(changed) => self.diff_instances(older, &changed),
-            None => self.all_differences(older),
+            None => self.diff_by_full_scan(older),
         }
     }
 
@@ -280,7 +283,7 @@ impl Snapshot {
     /// Computes the differences from `older` by visiting every host, and every instance of the
     /// hosts that differ. Hosts and records that both snapshots share are skipped by pointer
     /// comparison.
-    pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
+    pub(crate) fn diff_by_full_scan<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);
         let by_id = |a: &&Arc<Service>, b: &&Arc<Service>| a.id.cmp(&b.id);
@@ -305,7 +308,7 @@ impl Snapshot {
     }
 
     /// Instances by service name, each list by timestamp ascending (ties by host and ID).
-    pub fn by_name(&self) -> BTreeMap<&str, Vec<&Arc<Service>>> {
+    pub fn instances_by_service_name(&self) -> BTreeMap<&str, Vec<&Arc<Service>>> {
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         for service in self.services() {
             names.entry(&service.name).or_default().push(service);

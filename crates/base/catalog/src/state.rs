@@ -42,7 +42,7 @@ pub const HOST_TOMBSTONES_MAX: usize = 256;
 pub const RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
-pub const FUTURE_TIMESTAMP_MAX: Duration = Duration::from_secs(10 * 60);
+pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The current time on both clocks. Record timestamps are compared with the wall clock, and ages
 /// are measured with the monotonic clock.
@@ -86,7 +86,7 @@ pub enum RecordRejection {
     /// The record is older than [`RECORD_AGE_MAX`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
-    /// The record's timestamp is more than [`FUTURE_TIMESTAMP_MAX`] in the future.
+    /// The record's timestamp is more than [`FUTURE_CLOCK_SKEW_MAX`] in the future.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
     /// The record may be outdated: its instance is unknown, and a newer tombstone may have been
@@ -149,7 +149,7 @@ impl CatalogState {
         if !needs_no_refresh && record.updated < now.wall.minus(RECORD_AGE_MAX) {
             return Err(RecordRejection::Stale(record.updated));
         }
-        if record.updated > now.wall.plus(FUTURE_TIMESTAMP_MAX) {
+        if record.updated > now.wall.plus(FUTURE_CLOCK_SKEW_MAX) {
             return Err(RecordRejection::Future(record.updated));
         }
         Ok(())
@@ -203,22 +203,22 @@ impl CatalogState {
         let name = match host {
             Some(host) => host.name.clone(),
             None => {
-                let name = self.shared_name(&record.hostname);
+                let name = self.intern_host_name(&record.hostname);
                 let host = Arc::new(HostRecords::empty(name.clone()));
                 self.view.hosts.insert_mut(name.clone(), host);
                 name
             }
         };
-        let presence = self.host_membership(&name);
+        let membership = self.host_membership(&name);
         let updated = record.updated;
-        if presence == HostMembership::Down {
+        if membership == HostMembership::Down {
             // Keep the host marked as down for a full tombstone lifespan from now. If the mark
             // expired before this record does, the record would appear to be alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
             self.remove_changed_silent_instance(&record);
         }
-        let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
+        let mut changes = self.update_host(&name, (membership, membership), updated, |update| {
             update.put(record, RecordValidity::Valid, now.monotonic);
         });
         // `update_host` marks every change as `derived` (inferred by this host), but this change
@@ -234,7 +234,7 @@ impl CatalogState {
     /// records of dead hosts into tombstones, so the record's host is marked as up here. The
     /// record's own timestamp serves as the current time, so that it is never rejected as being in
     /// the future.
-    pub fn add_mirrored(&mut self, record: Arc<Service>, monotonic: Instant) {
+    pub fn add_mirrored_record(&mut self, record: Arc<Service>, monotonic: Instant) {
         let now = Now {
             wall: record.updated,
             monotonic,
@@ -246,8 +246,8 @@ impl CatalogState {
 
     /// Marks a member as up, after it has joined, returned or changed its expiry policy. Snapshots
     /// then show its stored records instead of tombstones.
-    pub fn member_up(&mut self, name: &str, upkeep: ExpiryPolicy, now: Now) -> Vec<Change> {
-        self.mark_up(name, upkeep, None, now)
+    pub fn member_up(&mut self, name: &str, expiry_policy: ExpiryPolicy, now: Now) -> Vec<Change> {
+        self.mark_up(name, expiry_policy, None, now)
     }
 
     /// Marks a down member as up again, with an agent that `started` at the given time. Does
@@ -266,16 +266,16 @@ impl CatalogState {
     fn mark_up(
         &mut self,
         name: &str,
-        upkeep: ExpiryPolicy,
+        expiry_policy: ExpiryPolicy,
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
         let before = self.host_membership(name);
-        if before == HostMembership::Up(upkeep) {
+        if before == HostMembership::Up(expiry_policy) {
             return Vec::new();
         }
-        let name = self.shared_name(name);
-        self.view.members.insert_mut(name.clone(), upkeep);
+        let name = self.intern_host_name(name);
+        self.view.members.insert_mut(name.clone(), expiry_policy);
         self.view.departed.remove_mut(&name);
         self.unmark_host_silent(&name);
         self.view.topology += 1;
@@ -284,7 +284,7 @@ impl CatalogState {
         // was down.
         self.reevaluate_host(
             &name,
-            (before, HostMembership::Up(upkeep)),
+            (before, HostMembership::Up(expiry_policy)),
             valid_since,
             now,
         )
@@ -296,7 +296,7 @@ impl CatalogState {
         if current == locality.as_ref() {
             return;
         }
-        let name = self.shared_name(name);
+        let name = self.intern_host_name(name);
         match locality {
             Some(locality) => self.view.localities.insert_mut(name, Arc::new(locality)),
             None => drop(self.view.localities.remove_mut(&name)),
@@ -310,7 +310,7 @@ impl CatalogState {
         if self.view.tunnel_hosts.get(name) == host.as_ref() {
             return;
         }
-        let name = self.shared_name(name);
+        let name = self.intern_host_name(name);
         match host {
             Some(host) => self.view.tunnel_hosts.insert_mut(name, host),
             None => drop(self.view.tunnel_hosts.remove_mut(&name)),
@@ -326,7 +326,7 @@ impl CatalogState {
         if before == HostMembership::Down {
             return Vec::new();
         }
-        let name = self.shared_name(name);
+        let name = self.intern_host_name(name);
         self.view.members.remove_mut(&name);
         self.view.localities.remove_mut(&name);
         if !self.view.silent.contains_key(&name) {
@@ -359,16 +359,17 @@ impl CatalogState {
                 continue;
             };
             let (gone, record) = (entry.visible_record().is_tombstone(), entry.record.clone());
-            let presence = self.host_membership(&host);
-            let news = self.update_host(&host, (presence, presence), now.wall, |update| {
-                if gone {
-                    update.forget(&id);
-                } else {
-                    let received = at - lifespan(record.status);
-                    update.put(record, RecordValidity::Overdue, received);
-                }
-            });
-            changes.extend(news);
+            let membership = self.host_membership(&host);
+            let host_changes =
+                self.update_host(&host, (membership, membership), now.wall, |update| {
+                    if gone {
+                        update.forget(&id);
+                    } else {
+                        let received = at - lifespan(record.status);
+                        update.put(record, RecordValidity::Overdue, received);
+                    }
+                });
+            changes.extend(host_changes);
         }
         changes
     }
@@ -393,12 +394,12 @@ impl CatalogState {
 
     /// Removes one record, as if never received.
     pub fn forget_record(&mut self, record: &Service, now: Now) -> Vec<Change> {
-        let (name, presence) = (
-            self.shared_name(&record.hostname),
+        let (name, membership) = (
+            self.intern_host_name(&record.hostname),
             self.host_membership(&record.hostname),
         );
         let id = Arc::from(record.id.as_str());
-        self.update_host(&name, (presence, presence), now.wall, |update| {
+        self.update_host(&name, (membership, membership), now.wall, |update| {
             update.forget(&id);
         })
     }
@@ -419,9 +420,9 @@ impl CatalogState {
             if ids.is_empty() && dropped_until == host.dropped_until {
                 continue;
             }
-            let presence = self.host_membership(name);
+            let membership = self.host_membership(name);
             changes.extend(
-                self.update_host(name, (presence, presence), now.wall, |update| {
+                self.update_host(name, (membership, membership), now.wall, |update| {
                     ids.into_iter().for_each(|id| update.forget(id));
                     update.recompute_last_updated();
                     update.host.dropped_until = dropped_until;
@@ -434,7 +435,7 @@ impl CatalogState {
     /// Time at which [`CatalogState::expire`] next has work to do; `None` when nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
         let silences = self.view.silent.values().map(|host| host.deadline());
-        silences.chain(self.deadlines.first()).min()
+        silences.chain(self.deadlines.earliest()).min()
     }
 
     /// Returns a record as its own host wrote it, not as snapshots show it.
@@ -468,14 +469,14 @@ impl CatalogState {
 
     fn host_membership(&self, name: &str) -> HostMembership {
         match self.view.members.get(name) {
-            Some(upkeep) => HostMembership::Up(*upkeep),
+            Some(expiry_policy) => HostMembership::Up(*expiry_policy),
             None if self.deadlines.is_down(name) => HostMembership::Down,
             None => HostMembership::Unknown,
         }
     }
 
     /// Returns a host name as an `Arc`, reusing the stored allocation if there is one.
-    fn shared_name(&self, name: &str) -> Arc<str> {
+    fn intern_host_name(&self, name: &str) -> Arc<str> {
         let member = self.view.members.get_key_value(name).map(|(name, _)| name);
         let stored = member.or_else(|| self.view.hosts.get(name).map(|host| &host.name));
         stored.map_or_else(|| name.into(), Arc::clone)
@@ -487,13 +488,13 @@ impl CatalogState {
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
-        presences: (HostMembership, HostMembership),
+        memberships: (HostMembership, HostMembership),
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
         self.view.version += 1;
         let records: Vec<Arc<Service>> = self.records_of(name).cloned().collect();
-        self.update_host(name, presences, now.wall, |update| {
+        self.update_host(name, memberships, now.wall, |update| {
             for record in records {
                 let validity = match valid_since {
                     Some(since) if record.updated < since && record.has_ephemeral_port() => {
@@ -511,7 +512,7 @@ impl CatalogState {
     fn update_host(
         &mut self,
         name: &Arc<str>,
-        (before, presence): (HostMembership, HostMembership),
+        (before, membership): (HostMembership, HostMembership),
         at: Timestamp,
         change: impl FnOnce(&mut HostUpdate<'_>),
     ) -> Vec<Change> {
@@ -522,7 +523,7 @@ impl CatalogState {
         let mut update = HostUpdate {
             host,
             before,
-            presence,
+            membership,
             digest: &mut view.digest,
             deadlines: &mut self.deadlines,
             claims: &mut self.claims,
@@ -534,8 +535,8 @@ impl CatalogState {
         if !changed.is_empty() {
             // Both `last_changed` timestamps must increase with every change, even if the change
             // itself has an older timestamp.
-            host.last_changed = at.max(host.last_changed.next());
-            view.last_changed = at.max(view.last_changed.next());
+            host.last_changed = at.max(host.last_changed.next_nanosecond());
+            view.last_changed = at.max(view.last_changed.next_nanosecond());
             view.changes += 1;
         }
         if host.is_at_limit() {

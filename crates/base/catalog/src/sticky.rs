@@ -28,8 +28,8 @@ impl StickyMode {
         match (parts.next()?.to_ascii_lowercase().as_str(), parts.next()) {
             ("cookie", None) => Some(Self::OwnCookie),
             ("client", None) => Some(Self::Client),
-            ("cookie", Some(name)) if is_token(name) => Some(Self::Cookie(name.to_owned())),
-            ("header", Some(name)) if is_token(name) => {
+            ("cookie", Some(name)) if is_http_token(name) => Some(Self::Cookie(name.to_owned())),
+            ("header", Some(name)) if is_http_token(name) => {
                 Some(Self::Header(name.to_ascii_lowercase()))
             }
             _ => None,
@@ -54,7 +54,7 @@ impl fmt::Display for StickyMode {
 }
 
 /// Whether `name` is an HTTP token (RFC 9110, 5.6.2) of acceptable length.
-fn is_token(name: &str) -> bool {
+fn is_http_token(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }

@@ -23,8 +23,8 @@ const BACKUP_TAG: &str = "backup";
 const CLOSE_CONNECTIONS_TAG: &str = "close";
 const FORMER_ADDRESSES_TAG: &str = "former";
 const ANY_LOCALITY_TAG: &str = "anywhere";
-const OBSERVED_PORTS_TAG: &str = "observed";
-const REFUSING_PORTS_TAG: &str = "refuses";
+const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
+const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const HELD_BY_DEPLOY_TAG: &str = "held";
 /// Name of the tag that [`Tags::is_fallback`] reads. Agents of version 0.5.0 also route by this
 /// tag, but they set it only until the health check has passed once.
@@ -84,20 +84,20 @@ impl Tags {
 
     /// Whether the instance stores its own copy of the data, and the user has chosen to let it
     /// serve alongside instances on other hosts anyway.
-    pub fn is_accepted_data_copy(&self) -> bool {
+    pub fn allows_separate_data_copies(&self) -> bool {
         self.value(DATA_TAG) == Some(DATA_TAG_COPY_VALUE)
     }
 
     /// Marks the instance as a copy that may serve alongside others; see
-    /// [`Self::is_accepted_data_copy`].
-    pub fn set_accepted_data_copy(&mut self) {
+    /// [`Self::allows_separate_data_copies`].
+    pub fn set_allows_separate_data_copies(&mut self) {
         self.add(DATA_TAG, DATA_TAG_COPY_VALUE);
     }
 
     /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
     /// host that holds the service's data.
     pub fn needs_home(&self) -> bool {
-        self.has_data() && !self.is_accepted_data_copy()
+        self.has_data() && !self.allows_separate_data_copies()
     }
 
     /// The service's sticky session mode, if any.
@@ -122,17 +122,17 @@ impl Tags {
 
     /// Whether proxies close open connections to an instance of this service when that instance
     /// fails.
-    pub fn closes_connections(&self) -> bool {
+    pub fn closes_connections_on_failure(&self) -> bool {
         self.value(CLOSE_CONNECTIONS_TAG).is_some()
     }
 
-    /// Makes proxies close open connections to failed instances; see [`Self::closes_connections`].
-    pub fn set_closes_connections(&mut self) {
+    /// Makes proxies close open connections to failed instances; see [`Self::closes_connections_on_failure`].
+    pub fn set_closes_connections_on_failure(&mut self) {
         self.add(CLOSE_CONNECTIONS_TAG, "");
     }
 
     /// Addresses that the instance's DNS names no longer resolve to. With
-    /// [`Self::closes_connections`], connections to them are closed.
+    /// [`Self::closes_connections_on_failure`], connections to them are closed.
     pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self
             .value(FORMER_ADDRESSES_TAG)
@@ -163,34 +163,34 @@ impl Tags {
 
     /// How many ports at the end of the port list were found listening without being declared by
     /// the container. They have no ServicePort, and are routed by service name.
-    pub fn observed_port_count(&self) -> usize {
-        self.value(OBSERVED_PORTS_TAG)
+    pub fn undeclared_port_count(&self) -> usize {
+        self.value(UNDECLARED_PORT_COUNT_TAG)
             .and_then(|count| count.parse().ok())
             .unwrap_or(0)
     }
 
-    /// Records how many ports were observed but not declared; see [`Self::observed_port_count`].
-    pub fn set_observed_ports(&mut self, count: usize) {
+    /// Records how many ports were observed but not declared; see [`Self::undeclared_port_count`].
+    pub fn set_undeclared_port_count(&mut self, count: usize) {
         if count > 0 {
-            self.add(OBSERVED_PORTS_TAG, &count.to_string());
+            self.add(UNDECLARED_PORT_COUNT_TAG, &count.to_string());
         }
     }
 
     /// Whether this TCP port, which is routed by service name, refuses connections: it is declared,
     /// but no process listens there yet.
-    pub fn is_refusing_port(&self, port: u16) -> bool {
+    pub fn is_non_listening_port(&self, port: u16) -> bool {
         let mut ports = self
-            .value(REFUSING_PORTS_TAG)
+            .value(NON_LISTENING_PORTS_TAG)
             .unwrap_or_default()
             .split(',');
         ports.any(|other| other.parse() == Ok(port))
     }
 
     /// Records the declared TCP ports on which no process listens yet.
-    pub fn set_refusing_ports(&mut self, ports: &[u16]) {
+    pub fn set_non_listening_ports(&mut self, ports: &[u16]) {
         if !ports.is_empty() {
             self.add(
-                REFUSING_PORTS_TAG,
+                NON_LISTENING_PORTS_TAG,
                 &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
             );
         }
@@ -229,7 +229,7 @@ impl Tags {
     /// Whether a failed health check must be announced even while the instance is draining. That is
     /// the case if a failure makes proxies close connections or move sticky sessions.
     pub fn reports_failure_while_draining(&self) -> bool {
-        self.closes_connections() || self.sticky() == Some(StickyMode::OwnCookie)
+        self.closes_connections_on_failure() || self.sticky() == Some(StickyMode::OwnCookie)
     }
 
     fn value(&self, name: &str) -> Option<&str> {
@@ -271,8 +271,8 @@ impl Tags {
 
     /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
     /// [`Self::to_gossip_entry`].
-    pub(crate) fn take_from(ports: &mut Vec<Port>) -> Option<Self> {
-        let traits = Self(
+    pub(crate) fn take_from_ports(ports: &mut Vec<Port>) -> Option<Self> {
+        let tags = Self(
             ports
                 .last()?
                 .kind
@@ -281,9 +281,9 @@ impl Tags {
         );
         // Remove the entry only if encoding the tags reproduces it exactly. Otherwise keep it, so
         // that the record is relayed unchanged.
-        let entry = traits.to_gossip_entry()?;
+        let entry = tags.to_gossip_entry()?;
         ports.pop_if(|last| *last == entry)?;
-        Some(traits)
+        Some(tags)
     }
 }
 
@@ -297,8 +297,8 @@ mod tests {
 
     fn database() -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
-        record.traits.set_project("db, web");
-        record.traits.set_has_data();
+        record.tags.set_project("db, web");
+        record.tags.set_has_data();
         record
     }
 
@@ -306,7 +306,7 @@ mod tests {
     fn older_agent_relays_them_and_has_the_same_hash() {
         let record = database();
         let mut older = service("a", "1", 1, Status::Alive);
-        let entry = record.traits.to_gossip_entry().unwrap();
+        let entry = record.tags.to_gossip_entry().unwrap();
         assert_eq!(entry.kind, "traits project=db,web data");
         older.ports.as_mut().unwrap().push(entry);
         assert_eq!(content_hash(&older), content_hash(&record));
@@ -336,11 +336,11 @@ mod tests {
     fn former_addresses_are_replaced_without_a_trace() {
         let mut record = database();
         let addresses = ["10.0.0.1", "fd00::2"].map(|address| address.parse().unwrap());
-        record.traits.set_former_addresses(&addresses[..1]);
-        record.traits.set_former_addresses(&addresses);
+        record.tags.set_former_addresses(&addresses[..1]);
+        record.tags.set_former_addresses(&addresses);
         let relayed = decode_service(encode_service(&record).as_bytes()).unwrap();
-        assert!(relayed.traits.former_addresses().eq(addresses));
-        record.traits.set_former_addresses(&[]);
+        assert!(relayed.tags.former_addresses().eq(addresses));
+        record.tags.set_former_addresses(&[]);
         assert_eq!(record, database());
     }
 
@@ -348,8 +348,8 @@ mod tests {
     fn words_of_later_versions_are_kept() {
         let text = encode_service(&database()).replace(" data", " colour=red data");
         let record = decode_service(text.as_bytes()).unwrap();
-        assert!(record.traits.has_data());
-        assert!(record.traits.project_services().eq(["db", "web"]));
+        assert!(record.tags.has_data());
+        assert!(record.tags.project_services().eq(["db", "web"]));
         assert_eq!(encode_service(&record), text);
     }
 }

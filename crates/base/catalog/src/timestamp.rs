@@ -60,7 +60,7 @@ impl Timestamp {
 
     /// The next representable instant: one nanosecond later.
     #[must_use]
-    pub fn next(self) -> Self {
+    pub fn next_nanosecond(self) -> Self {
         self.plus(Duration::from_nanos(1))
     }
 
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(far.plus(Duration::MAX), far);
         assert_eq!(Timestamp::EPOCH.since(far), Duration::ZERO);
         assert_eq!(
-            Timestamp::EPOCH.next().since(Timestamp::EPOCH),
+            Timestamp::EPOCH.next_nanosecond().since(Timestamp::EPOCH),
             Duration::from_nanos(1)
         );
     }

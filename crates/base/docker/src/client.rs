@@ -36,7 +36,7 @@ use crate::{
     transport::{RequestBody, Transport},
     types::{
         self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonInfo,
-        EngineEvent, EventAction, IdOnly, Image, LastRun, Network, Volume, Volumes, short_id,
+        EngineEvent, EventAction, IdResponse, Image, LastRun, Network, Volume, Volumes, short_id,
     },
 };
 
@@ -140,7 +140,7 @@ impl DockerClient {
 
     /// Whether a published port number covers both IPv4 and IPv6. Since Docker 20.10 (API 1.41),
     /// each family has its own binding.
-    pub fn binds_both_families(&self) -> bool {
+    pub fn port_bindings_are_dual_stack(&self) -> bool {
         let minor = self.version_prefix.strip_prefix("/v1.");
         let minor = minor.and_then(|minor| minor.parse::<u16>().ok());
         minor.is_some_and(|minor| minor < 41)
@@ -154,7 +154,7 @@ impl DockerClient {
 
     /// Whether the daemon emits an event for the signal with which it stops a container. Podman
     /// does not.
-    pub fn reports_signals(&self) -> bool {
+    pub fn emits_stop_signal_events(&self) -> bool {
         !self.daemon_name_and_version().starts_with("Libpod")
     }
 
@@ -244,14 +244,14 @@ impl DockerClient {
     }
 
     /// Subscribes to the create and remove events of all containers.
-    pub async fn create_and_remove_events(&self) -> Result<EventStream, EngineError> {
+    pub async fn watch_creations_and_removals(&self) -> Result<EventStream, EngineError> {
         const EVENT_FILTER: &str =
             r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
         self.filtered_events(EVENT_FILTER, None).await
     }
 
     /// Subscribes to the create, start, exit and remove events of containers with this label.
-    pub async fn events_of_labelled(&self, label: &str) -> Result<EventStream, EngineError> {
+    pub async fn watch_events_by_label(&self, label: &str) -> Result<EventStream, EngineError> {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
@@ -261,7 +261,7 @@ impl DockerClient {
 
     /// Subscribes to the start, kill, OOM, exit and remove events of containers with this label, as
     /// input for a [`RunTracker`](types::RunTracker). `since` works as in [`DockerClient::events`].
-    pub async fn run_events_of_labelled(
+    pub async fn watch_run_events_by_label(
         &self,
         label: &str,
         since: Option<i64>,
@@ -332,7 +332,7 @@ impl DockerClient {
         filters: &[Filter<'_>],
     ) -> Result<Vec<ContainerInspect>, EngineError> {
         let path = format!("/containers/json?all=1&{}", filters_query_string(filters));
-        let listed: Option<Vec<IdOnly>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
+        let listed: Option<Vec<IdResponse>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
         let mut descriptions = Vec::new();
         for container in listed.unwrap_or_default() {
             match self.inspect_full(&container.id).await {
@@ -457,7 +457,7 @@ impl DockerClient {
     async fn fetch_listing(&mut self, path: &str) -> Result<ContainerListing, EngineError> {
         let mut listing = types::parse_listing(&self.get_body(path, LISTING_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
-        let untagged = untagged.filter(|container| container.has_image_id());
+        let untagged = untagged.filter(|container| container.is_image_listed_by_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
             if let Some(image) = self.image_reference(&container.id).await {
                 container.set_image(image);

@@ -79,14 +79,14 @@ impl CliConnectionPool {
     ) -> Result<((Parts, Body), PooledConnection), EngineError> {
         if let Some(mut kept) = self.take_idle(request.method()).await {
             match kept.http.send(request.clone()).await {
-                Ok(answer) => return Ok((answer, self.wrap_as_pooled(kept))),
+                Ok(response) => return Ok((response, self.wrap_as_pooled(kept))),
                 Err(_) if request.method().is_safe() => {}
                 Err(error) => return Err(self.connection_error(kept, error).await),
             }
         }
         let mut new = self.dial().await?;
         match new.http.send(request).await {
-            Ok(answer) => Ok((answer, self.wrap_as_pooled(new))),
+            Ok(response) => Ok((response, self.wrap_as_pooled(new))),
             Err(error) => Err(self.connection_error(new, error).await),
         }
     }

@@ -32,16 +32,18 @@ impl EngineError {
                         problem,
                         socket,
                         SocketPathState::classify(socket),
-                        container::own_id().is_some(),
+                        container::own_container_id().is_some(),
                     ),
                 };
             }
             (Self::StaleMount, _) => {
                 let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
                               DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
-                let command =
-                    container::own_id().map(|id| format!("docker restart {}", short_id(&id)));
-                return problem.fix(remedy).run(command.unwrap_or_default());
+                let command = container::own_container_id()
+                    .map(|id| format!("docker restart {}", short_id(&id)));
+                return problem
+                    .fix(remedy)
+                    .with_command(command.unwrap_or_default());
             }
             (Self::Connect(_), _) => return problem.fix(no_listener_remedy(endpoint)),
             (Self::CommandLine(_), _) => CHECK_DAEMON_REMEDY,
@@ -120,7 +122,9 @@ fn with_missing_socket_remedy(
         (_, true) => {
             let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
                           static file, or SIDECAR_DISCOVERY= for no services)";
-            problem.fix(remedy).run("sudo systemctl start docker")
+            problem
+                .fix(remedy)
+                .with_command("sudo systemctl start docker")
         }
         (SocketPathState::MissingDirectory, false) if is_in_container => problem.fix(format!(
             "{CHECK_DAEMON_REMEDY}, and mount the directory of {path} into the agent's container"
@@ -143,7 +147,7 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let Some(gid) = metadata.map(|socket| socket.gid()) else {
         return problem.fix("no group may use the socket: run the agent as its owner, or as root");
     };
-    if container::own_id().is_some() {
+    if container::own_container_id().is_some() {
         return problem.fix(format!(
             "start the agent's container with --group-add {gid}"
         ));
@@ -160,10 +164,10 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     match own_systemd_unit() {
         Some(unit) => problem
             .fix(remedy)
-            .run(format!("{command} && sudo systemctl restart {unit}")),
+            .with_command(format!("{command} && sudo systemctl restart {unit}")),
         None => problem
             .fix(format!("{remedy}, then start the agent from a new login"))
-            .run(command),
+            .with_command(command),
     }
 }
 

@@ -10,7 +10,7 @@ use hyper::{
     Method, Request,
     header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT},
 };
-use net::{http_connection::HttpConnection, interfaces::source_towards, resolver::Resolver};
+use net::{http_connection::HttpConnection, interfaces::source_address_for, resolver::Resolver};
 use serde_json::Value;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -62,8 +62,8 @@ impl Transport {
                     (connection.send(request).await?, None)
                 }
                 Self::CommandLine(command_line) => {
-                    let (answer, lease) = command_line.send(request).await?;
-                    (answer, Some(lease))
+                    let (response, lease) = command_line.send(request).await?;
+                    (response, Some(lease))
                 }
             };
             Ok(Response {
@@ -89,8 +89,9 @@ impl Transport {
         let EngineEndpoint::Tcp { host, port, .. } = endpoint else {
             return Ok(true);
         };
-        let is_own =
-            |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
+        let is_own = |ip: IpAddr| {
+            ip.is_loopback() || ip.is_unspecified() || source_address_for(ip) == Some(ip)
+        };
         let addresses = resolver.lookup_socket_addresses(host, *port).await?;
         Ok(addresses.iter().all(|address| is_own(address.ip())))
     }

@@ -24,7 +24,7 @@ mod tests;
 mod volume;
 
 pub(crate) use self::{
-    container::IdOnly, event::parse_event, log::demultiplex_log, volume::Volumes,
+    container::IdResponse, event::parse_event, log::demultiplex_log, volume::Volumes,
 };
 pub use self::{
     container::{

@@ -6,7 +6,7 @@ use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins::{self, BuiltinError};
 use crate::error::ExecLimit;
 use crate::exec::{ExecResult, Executor};
-use crate::function::Parameter;
+use crate::function::ParameterType;
 use crate::literal::Number;
 use crate::value::Value;
 
@@ -94,7 +94,7 @@ impl<'t> Executor<'t, '_> {
             Expression::Dot => Ok(dot.clone()),
             Expression::Nil => Err(self.evaluation_error(operand.span, "nil is not a command")),
             Expression::Bool(truth) => Ok(Value::Bool(*truth)),
-            Expression::Number(number) => Ok(default_typed_value(*number)),
+            Expression::Number(number) => Ok(literal_to_default_type(*number)),
             Expression::String(text) => Ok(Value::String(text.clone())),
             Expression::Field(fields) => {
                 self.eval_field_chain(dot, dot.clone(), fields, operand.span, given)
@@ -153,7 +153,7 @@ impl<'t> Executor<'t, '_> {
         }
         let mut arguments = Vec::with_capacity(given.count());
         for operand in given.operands {
-            arguments.push(self.eval_argument(dot, operand, Parameter::Any)?);
+            arguments.push(self.eval_argument(dot, operand, ParameterType::Any)?);
         }
         arguments.extend(given.last.cloned());
         let called = match receiver {
@@ -219,8 +219,8 @@ impl<'t> Executor<'t, '_> {
         }
         let parameter = |position: usize| match custom {
             Some(function) => function.parameters[position],
-            None if name == "printf" && position == 0 => Parameter::String,
-            None => Parameter::Any,
+            None if name == "printf" && position == 0 => ParameterType::String,
+            None => ParameterType::Any,
         };
         let arguments = self.eval_arguments(dot, span, given, parameter)?;
         if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
@@ -245,13 +245,13 @@ impl<'t> Executor<'t, '_> {
     fn eval_and_or(
         &mut self,
         dot: &Value,
-        decides: bool,
+        short_circuits_on: bool,
         given: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
         let mut value = Value::Nil;
         for operand in given.operands {
-            value = self.eval_argument(dot, operand, Parameter::Any)?;
-            if value.is_true() == decides {
+            value = self.eval_argument(dot, operand, ParameterType::Any)?;
+            if value.is_true() == short_circuits_on {
                 return Ok(value);
             }
         }
@@ -264,7 +264,7 @@ impl<'t> Executor<'t, '_> {
         dot: &Value,
         span: Span,
         given: CallArguments<'t, '_>,
-        parameter: impl Fn(usize) -> Parameter,
+        parameter: impl Fn(usize) -> ParameterType,
     ) -> ExecResult<Vec<Value>> {
         let mut arguments = Vec::with_capacity(given.count());
         for (position, operand) in given.operands.iter().enumerate() {
@@ -281,7 +281,7 @@ impl<'t> Executor<'t, '_> {
         &mut self,
         dot: &Value,
         operand: &'t Operand,
-        parameter: Parameter,
+        parameter: ParameterType,
     ) -> ExecResult<Value> {
         let span = operand.span;
         let literal_bytes = match &operand.expression {
@@ -290,17 +290,19 @@ impl<'t> Executor<'t, '_> {
         };
         self.count_step(span, literal_bytes)?;
         let value = match (&operand.expression, parameter) {
-            (Expression::Nil, Parameter::Any) => Some(Value::Nil),
+            (Expression::Nil, ParameterType::Any) => Some(Value::Nil),
             (Expression::Nil, _) => {
                 let message = format!("cannot assign nil to {}", parameter.type_name());
                 return Err(self.evaluation_error(span, message));
             }
-            (Expression::Bool(truth), Parameter::Any) => Some(Value::Bool(*truth)),
-            (Expression::String(text), Parameter::Any | Parameter::String) => {
+            (Expression::Bool(truth), ParameterType::Any) => Some(Value::Bool(*truth)),
+            (Expression::String(text), ParameterType::Any | ParameterType::String) => {
                 Some(Value::String(text.clone()))
             }
-            (Expression::Number(number), Parameter::Any) => Some(default_typed_value(*number)),
-            (Expression::Number(number), Parameter::Int64) => number.integer.map(Value::Int64),
+            (Expression::Number(number), ParameterType::Any) => {
+                Some(literal_to_default_type(*number))
+            }
+            (Expression::Number(number), ParameterType::Int64) => number.integer.map(Value::Int64),
             (Expression::Bool(_) | Expression::String(_) | Expression::Number(_), _) => None,
             _ => {
                 let value = self.eval_operand(dot, operand, CallArguments::empty(span))?;
@@ -309,7 +311,7 @@ impl<'t> Executor<'t, '_> {
         };
         value.ok_or_else(|| {
             let expected = match parameter {
-                Parameter::Int64 => "integer",
+                ParameterType::Int64 => "integer",
                 other => other.type_name(),
             };
             self.evaluation_error(
@@ -321,7 +323,12 @@ impl<'t> Executor<'t, '_> {
 
     /// Checks that `value` has the parameter's type. The length of a string counts against the step
     /// limit, since the function will read it.
-    fn check_type(&mut self, value: Value, parameter: Parameter, span: Span) -> ExecResult<Value> {
+    fn check_type(
+        &mut self,
+        value: Value,
+        parameter: ParameterType,
+        span: Span,
+    ) -> ExecResult<Value> {
         self.count_step(span, text_bytes(&value))?;
         if parameter.accepts(&value) {
             return Ok(value);
@@ -354,7 +361,7 @@ fn text_bytes(value: &Value) -> usize {
 }
 
 /// Converts a numeric literal to its default type, where no particular type is required.
-fn default_typed_value(number: Number) -> Value {
+fn literal_to_default_type(number: Number) -> Value {
     match number.integer {
         Some(integer) if !number.written_as_float => Value::Int(integer),
         _ => Value::Float(number.float),

@@ -278,24 +278,24 @@ impl<'t> Executor<'t, '_> {
     fn exec_iteration(
         &mut self,
         range: &'t Range,
-        inner: usize,
+        variable_count: usize,
         key: Option<Value>,
         element: &Value,
     ) -> ExecResult<LoopFlow> {
         let pipeline = &range.pipeline;
         self.count_step(pipeline.span, 0)?;
-        let turn = match pipeline.variables.as_slice() {
+        let bindings = match pipeline.variables.as_slice() {
             [] => [None, None],
             [only] => [Some((only, element.clone())), None],
             [first, second, ..] => [key.map(|key| (first, key)), Some((second, element.clone()))],
         };
-        for (name, value) in turn.into_iter().flatten() {
+        for (name, value) in bindings.into_iter().flatten() {
             self.assign(name, value, pipeline.span)?;
         }
         let flow = self.run_nested(pipeline.span, |executor| {
             executor.exec_list(element, &range.body)
         })?;
-        self.variables.truncate(inner);
+        self.variables.truncate(variable_count);
         Ok(flow)
     }
 

@@ -1,7 +1,7 @@
 //! Formatting of floating-point numbers as in Go's `strconv.FormatFloat`: `%e`, `%f` and `%g`.
 
 /// Maximum number of non-zero digits after the decimal point of an `f64`; further digits are zeros.
-const EXACT_DIGITS_MAX: usize = 1_100;
+const F64_FRACTION_DIGITS_MAX: usize = 1_100;
 
 /// Formats `number` with the verb `e`, `f` or `g`. Without a precision, uses the fewest digits that
 /// identify the number.
@@ -16,7 +16,7 @@ pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> Strin
         ('e', _) => format_scientific(number, precision),
         ('f', None) => format!("{number}"),
         ('f', Some(precision)) => {
-            let exact = precision.min(EXACT_DIGITS_MAX);
+            let exact = precision.min(F64_FRACTION_DIGITS_MAX);
             let mut text = format!("{number:.exact$}");
             text.extend(std::iter::repeat_n('0', precision - exact));
             text
@@ -29,9 +29,12 @@ pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> Strin
 fn format_scientific(number: f64, precision: Option<usize>) -> String {
     let (mut mantissa, exponent) = mantissa_and_exponent(number, precision);
     if let Some(precision) = precision
-        && precision > EXACT_DIGITS_MAX
+        && precision > F64_FRACTION_DIGITS_MAX
     {
-        mantissa.extend(std::iter::repeat_n('0', precision - EXACT_DIGITS_MAX));
+        mantissa.extend(std::iter::repeat_n(
+            '0',
+            precision - F64_FRACTION_DIGITS_MAX,
+        ));
     }
     let sign = if exponent < 0 { '-' } else { '+' };
     format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs())
@@ -40,7 +43,7 @@ fn format_scientific(number: f64, precision: Option<usize>) -> String {
 fn mantissa_and_exponent(number: f64, precision: Option<usize>) -> (String, i32) {
     let text = match precision {
         None => format!("{number:e}"),
-        Some(precision) => format!("{number:.*e}", precision.min(EXACT_DIGITS_MAX)),
+        Some(precision) => format!("{number:.*e}", precision.min(F64_FRACTION_DIGITS_MAX)),
     };
     match text.split_once('e') {
         Some((mantissa, exponent)) => (mantissa.to_owned(), exponent.parse().unwrap_or(0)),

@@ -9,7 +9,7 @@ use crate::value::Value;
 /// are converted to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Parameter {
+pub enum ParameterType {
     /// Any value, including nil.
     Any,
     /// Go's `int64`. Accepts an untyped integer literal but, as in Go, not a value of type `int`.
@@ -20,7 +20,7 @@ pub enum Parameter {
     Object(&'static str),
 }
 
-impl Parameter {
+impl ParameterType {
     pub(crate) fn type_name(self) -> &'static str {
         match self {
             Self::Any => "interface {}",
@@ -44,7 +44,7 @@ impl Parameter {
 type Closure<'a> = Box<dyn Fn(&[Value]) -> Result<Value, String> + 'a>;
 
 pub(crate) struct Function<'a> {
-    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) parameters: Vec<ParameterType>,
     pub(crate) closure: Closure<'a>,
 }
 
@@ -66,7 +66,7 @@ impl<'a> Functions<'a> {
     pub fn with(
         mut self,
         name: impl Into<String>,
-        parameters: &[Parameter],
+        parameters: &[ParameterType],
         closure: impl Fn(&[Value]) -> Result<Value, String> + 'a,
     ) -> Self {
         let function = Function {

@@ -135,16 +135,16 @@ impl Lexer<'_> {
         Some(next)
     }
 
-    fn accept(&mut self, signs: &str) -> bool {
-        let is_accepted = self.peek().is_some_and(|c| signs.contains(c));
+    fn accept(&mut self, allowed: &str) -> bool {
+        let is_accepted = self.peek().is_some_and(|c| allowed.contains(c));
         if is_accepted {
             self.position += 1;
         }
         is_accepted
     }
 
-    fn accept_run(&mut self, signs: &str) {
-        while self.accept(signs) {}
+    fn accept_run(&mut self, allowed: &str) {
+        while self.accept(allowed) {}
     }
 
     /// Reads literal text and the actions within it.

@@ -7,11 +7,11 @@
 //! `text/template`, `text/template/parse`, `fmt` and `time`; `tests/vectors` contains their output.
 //!
 //! ```
-//! use gotemplate::{Functions, Parameter, Record, Template, Value};
+//! use gotemplate::{Functions, ParameterType, Record, Template, Value};
 //!
 //! let functions = Functions::new()
 //!     .with("host", &[], |_| Ok("10.20.0.11".into()))
-//!     .with("tcp", &[Parameter::Int64], |arguments| {
+//!     .with("tcp", &[ParameterType::Int64], |arguments| {
 //!         Ok(Value::Int64(if arguments[0].as_int() == Some(10110) { 32781 } else { -1 }))
 //!     });
 //! let template =
@@ -47,7 +47,7 @@ mod value;
 use std::collections::HashMap;
 
 pub use error::{ExecError, ExecLimit, ParseError};
-pub use function::{Functions, Parameter};
+pub use function::{Functions, ParameterType};
 pub use literal::split_radix;
 pub use time::{Duration, Time};
 pub use value::{Map, NamedInt, Object, Record, Value};

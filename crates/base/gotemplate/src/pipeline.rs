@@ -43,7 +43,7 @@ impl Parser<'_> {
             return Err(self.syntax_error(format!("missing value for {context}")));
         };
         for (stage, command) in commands.iter().enumerate().skip(1) {
-            if is_not_executable(command) {
+            if starts_with_plain_value(command) {
                 let stage = stage + 1;
                 return Err(
                     self.syntax_error(format!("non executable command in pipeline stage {stage}"))
@@ -227,7 +227,7 @@ impl Parser<'_> {
 }
 
 /// Whether a command is a plain value, which is only allowed as the first command of a pipeline.
-fn is_not_executable(command: &Command) -> bool {
+fn starts_with_plain_value(command: &Command) -> bool {
     command.operands.first().is_some_and(|operand| {
         matches!(
             operand.expression,

@@ -27,7 +27,7 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("Monday", |time| time.weekday_name().to_owned()),
     ("Mon", |time| format!("{:.3}", time.weekday_name())),
     // A zone without a name is written as its offset.
-    ("MST", |time| utc_or_offset("UTC", time, 2, "")),
+    ("MST", |time| format_utc_name_or_offset("UTC", time, 2, "")),
     ("002", |time| {
         format!("{:03}", time.civil_datetime().day_of_year())
     }),
@@ -63,11 +63,17 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("-0700", |time| format_utc_offset(time, 2, "")),
     ("-07:00", |time| format_utc_offset(time, 2, ":")),
     ("-07", |time| format_utc_offset(time, 1, "")),
-    ("Z070000", |time| utc_or_offset("Z", time, 3, "")),
-    ("Z07:00:00", |time| utc_or_offset("Z", time, 3, ":")),
-    ("Z0700", |time| utc_or_offset("Z", time, 2, "")),
-    ("Z07:00", |time| utc_or_offset("Z", time, 2, ":")),
-    ("Z07", |time| utc_or_offset("Z", time, 1, "")),
+    ("Z070000", |time| {
+        format_utc_name_or_offset("Z", time, 3, "")
+    }),
+    ("Z07:00:00", |time| {
+        format_utc_name_or_offset("Z", time, 3, ":")
+    }),
+    ("Z0700", |time| format_utc_name_or_offset("Z", time, 2, "")),
+    ("Z07:00", |time| {
+        format_utc_name_or_offset("Z", time, 2, ":")
+    }),
+    ("Z07", |time| format_utc_name_or_offset("Z", time, 1, "")),
 ];
 
 /// Formats `time` according to `layout`.
@@ -152,7 +158,7 @@ fn format_utc_offset(time: Time, count: usize, separator: &str) -> String {
     format!("{sign}{}", fields[..count].join(separator))
 }
 
-fn utc_or_offset(utc: &str, time: Time, count: usize, separator: &str) -> String {
+fn format_utc_name_or_offset(utc: &str, time: Time, count: usize, separator: &str) -> String {
     match time.offset_seconds() {
         0 => utc.to_owned(),
         _ => format_utc_offset(time, count, separator),

@@ -49,6 +49,7 @@ pub enum Value {
 /// A map with string keys, in bytewise key order, and the value for missing keys.
 #[derive(Clone, Debug, Default)]
 pub struct Map {
+    /// The values by key.
     pub entries: BTreeMap<String, Value>,
     /// What `index` returns for a missing key: the zero value of Go's element type, such as an
     /// empty list for a map of lists. As in Go, `.key` does not use it and yields no value.
@@ -71,7 +72,7 @@ pub struct NamedInt {
 ///
 /// [`Record`] is an object with fields alone.
 pub trait Object: Any + fmt::Debug + Send + Sync {
-    /// Returns Go's name of the type. Errors quote it, and [`Parameter::Object`](crate::Parameter)
+    /// Returns Go's name of the type. Errors quote it, and [`ParameterType::Object`](crate::ParameterType)
     /// compares it.
     fn type_name(&self) -> &str;
 

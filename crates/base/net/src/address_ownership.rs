@@ -24,8 +24,8 @@ use rustix::{
 ///
 /// # Errors
 /// `ConnectionRefused` if the container has lost the address, or Docker has not confirmed it.
-pub fn verify_ownership(residence: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
-    let reason = match residence {
+pub fn verify_ownership(ownership: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
+    let reason = match ownership {
         None => return Ok(()),
         Some(AddressOwnership::Unknown) => "Docker has not confirmed the address of its container",
         Some(AddressOwnership::Known { port, process }) => {
@@ -44,11 +44,11 @@ pub fn verify_ownership(residence: Option<AddressOwnership>, socket: impl AsFd) 
 /// Binds a socket that will connect to `address` to the container's bridge. Otherwise a route added
 /// later, for example by a VPN, could send its packets to another machine. Linux before 5.7
 /// requires `CAP_NET_RAW` for this.
-pub fn bind_to_bridge(residence: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
+pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
     #[cfg(target_os = "linux")]
     if let Some(AddressOwnership::Known {
         port: Some(port), ..
-    }) = residence
+    }) = ownership
     {
         let (socket, bridge) = (socket2::SockRef::from(&socket), port.bridge.try_into().ok());
         let bound = match address {
@@ -60,17 +60,17 @@ pub fn bind_to_bridge(residence: Option<AddressOwnership>, socket: impl AsFd, ad
         }
     }
     #[cfg(not(target_os = "linux"))]
-    let _ = (residence, socket, address);
+    let _ = (ownership, socket, address);
 }
 
 /// Returns whether the container was known to own its address, and no longer does.
-pub fn has_lost_address(residence: AddressOwnership) -> bool {
+pub fn has_lost_address(ownership: AddressOwnership) -> bool {
     // If no socket can be opened, as when file descriptors run out, do not conclude that the
     // container is gone.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };
-    residence != AddressOwnership::Unknown && verify_ownership(Some(residence), socket).is_err()
+    ownership != AddressOwnership::Unknown && verify_ownership(Some(ownership), socket).is_err()
 }
 
 /// Looks up the interface with this index, and returns it as a [`BridgePort`] of `bridge`; `None`
@@ -103,9 +103,9 @@ mod tests {
     use super::*;
     use crate::interfaces::LOOPBACK_INDEX;
 
-    fn is_confirmed(residence: Option<AddressOwnership>) -> bool {
+    fn is_confirmed(ownership: Option<AddressOwnership>) -> bool {
         let socket = UnixDatagram::unbound().expect("a socket");
-        verify_ownership(residence, socket).is_ok()
+        verify_ownership(ownership, socket).is_ok()
     }
 
     #[test]
@@ -126,9 +126,9 @@ mod tests {
             ),
             (Some(BridgePort::new(1 << 30, "lo", 0)), running, false),
         ] {
-            let residence = AddressOwnership::Known { port, process };
-            assert_eq!(is_confirmed(Some(residence)), is_there, "{residence:?}");
-            assert_eq!(has_lost_address(residence), !is_there, "{residence:?}");
+            let ownership = AddressOwnership::Known { port, process };
+            assert_eq!(is_confirmed(Some(ownership)), is_there, "{ownership:?}");
+            assert_eq!(has_lost_address(ownership), !is_there, "{ownership:?}");
         }
     }
 

@@ -97,7 +97,7 @@ pub fn choose_address(
 /// Returns the interface addresses that are equally best suited for advertising. Without seeds,
 /// [`choose_address`] takes the first. That is a guess, since only the operator knows which network
 /// connects the hosts.
-pub fn best_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
+pub fn best_advertise_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
 
@@ -211,7 +211,7 @@ mod tests {
             interface(4, "eth1", "", &["192.168.56.11", "192.168.168.168"]),
         ];
         let exclude = ["192.168.168.168".parse().unwrap()];
-        let candidates = best_candidates(&interfaces, &exclude).into_iter();
+        let candidates = best_advertise_candidates(&interfaces, &exclude).into_iter();
         let candidates: Vec<String> = candidates.map(|ip| ip.to_string()).collect();
         assert_eq!(candidates, ["10.0.2.15", "192.168.56.11"]);
     }

@@ -27,7 +27,7 @@ pub enum AgentPort {
 impl AgentPort {
     /// Returns four strings for error messages: the component name for [`Problem`], the port's
     /// display name, and the environment variables that set its number and its address.
-    pub fn labels_and_env_vars(self) -> [&'static str; 4] {
+    pub fn names_for_error_messages(self) -> [&'static str; 4] {
         match self {
             Self::Gossip => [
                 "gossip",
@@ -44,7 +44,7 @@ impl AgentPort {
     /// Builds the problem report for the `error` from binding `address`. If the port is in use,
     /// blocks while it searches this host's processes for the owner.
     pub fn bind_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
-        let [part, name, of_number, of_address] = self.labels_and_env_vars();
+        let [part, name, of_number, of_address] = self.names_for_error_messages();
         let what = format!("{name} port {address} cannot be opened");
         let problem = Problem::failed(part, what).because(error);
         match error.kind() {
@@ -67,7 +67,7 @@ impl AgentPort {
 
     /// Builds the problem report for a port that another process has bound.
     pub fn in_use_problem(self, address: SocketAddr, owner: Option<PortOwner>) -> Problem {
-        let [part, name, of_number, of_address] = self.labels_and_env_vars();
+        let [part, name, of_number, of_address] = self.names_for_error_messages();
         let owner = owner.map(|owner| owner.to_string());
         let owner = owner.as_deref();
         let owner = owner.unwrap_or("another program, of another user or container");
@@ -84,7 +84,7 @@ impl AgentPort {
             });
         problem
             .fix("stop it, or start the agent with another port")
-            .run(setting.unwrap_or_default())
+            .with_command(setting.unwrap_or_default())
     }
 
     /// Opens the port with its protocols, and closes it again.

@@ -12,7 +12,7 @@ const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
 /// Maximum number of bytes to read from `/proc/net/unix`.
 const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of agent addresses that [`published_addresses`] returns.
-const AGENTS_MAX: usize = 16;
+const DISCOVERED_AGENTS_MAX: usize = 16;
 
 /// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if
 /// the system refuses abstract sockets.
@@ -53,11 +53,11 @@ fn parse_api_addresses(table: &str) -> Vec<SocketAddr> {
                 .ok()
         });
     let mut addresses: Vec<SocketAddr> = names
-        .filter(|address| crate::bind_address::is_present(address.ip()))
+        .filter(|address| crate::bind_address::host_has_address(address.ip()))
         .collect();
     addresses.sort_unstable();
     addresses.dedup();
-    addresses.truncate(AGENTS_MAX);
+    addresses.truncate(DISCOVERED_AGENTS_MAX);
     addresses
 }
 

@@ -23,7 +23,7 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Adds the services' bind address to this host if possible. Returns the address that the data
 /// plane named `plane` should listen on, plus a problem if that is a fallback instead of `wanted`.
-pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+pub fn prepare_for_data_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match ensure_assigned(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
@@ -39,7 +39,7 @@ pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem
 }
 
 /// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or
-/// reports that it is missing. Also reports `startup_problem`, from [`prepare_for_plane`]. Never
+/// reports that it is missing. Also reports `startup_problem`, from [`prepare_for_data_plane`]. Never
 /// returns.
 ///
 /// The address is restored even if this agent did not add it, because an earlier agent may have. It
@@ -49,7 +49,7 @@ pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();
     loop {
-        may_restore = may_restore && (is_on_loopback(bind) || !is_present(bind));
+        may_restore = may_restore && (is_on_loopback(bind) || !host_has_address(bind));
         reporter.set(
             startup_problem
                 .clone()
@@ -62,7 +62,7 @@ pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
 /// One round of [`keep_assigned`]. Returns a problem if the address is still missing afterwards.
 fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
     const ADDRESS_REMOVED_MESSAGE: &str = "it was removed, so services are unreachable";
-    if is_present(bind) {
+    if host_has_address(bind) {
         return None;
     }
     if !may_restore {
@@ -116,7 +116,7 @@ pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
 /// # Errors
 /// The host lacks the address, and this process cannot add it.
 pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
-    if is_present(wanted) {
+    if host_has_address(wanted) {
         return Ok(false);
     }
     add(wanted).map_err(|reason| add_failed_problem(wanted, &reason))?;
@@ -139,17 +139,17 @@ pub fn missing_address_problem(wanted: IpAddr) -> Problem {
         "bind-ip",
         format!("no interface has the bind address {wanted}"),
     )
-    .run(format!("sudo {}", command_to_add(wanted)))
+    .with_command(format!("sudo {}", command_to_add(wanted)))
 }
 
 /// Whether this host has the address, without adding it.
-pub fn is_present(wanted: IpAddr) -> bool {
+pub fn host_has_address(wanted: IpAddr) -> bool {
     is_always_assigned(wanted) || is_assigned(wanted)
 }
 
 /// Whether this host has the address, or this process could add it.
-pub fn is_available(wanted: IpAddr) -> bool {
-    is_present(wanted) || check_can_add().is_ok()
+pub fn is_present_or_addable(wanted: IpAddr) -> bool {
+    host_has_address(wanted) || check_can_add().is_ok()
 }
 
 /// Returns the shell command with which a privileged user can add the address to this host.
@@ -275,7 +275,7 @@ mod tests {
             restore_if_missing(removed, false).unwrap().what,
             missing_address_problem(removed).what
         );
-        assert!(!is_present(removed));
+        assert!(!host_has_address(removed));
         assert_eq!(restore_if_missing(Ipv4Addr::LOCALHOST.into(), false), None);
     }
 

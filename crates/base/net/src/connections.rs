@@ -11,7 +11,7 @@ mod tables;
 use std::net::{IpAddr, SocketAddr};
 
 #[cfg(target_os = "linux")]
-pub use crate::linux::sock_diag::control_group_of;
+pub use crate::linux::sock_diag::socket_cgroup_id;
 
 #[cfg(target_os = "linux")]
 pub use self::tables::ports_of_process;

@@ -282,9 +282,9 @@ impl Dialer {
         self,
         find: impl Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync + 'static,
     ) -> Self {
-        let entrances = Some(NamespaceLookup(Arc::new(find)));
+        let lookup = Some(NamespaceLookup(Arc::new(find)));
         Self {
-            namespace_lookup: entrances,
+            namespace_lookup: lookup,
             ..self
         }
     }

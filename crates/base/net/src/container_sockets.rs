@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::{
-    port_owner::{PROCESSES_MAX, process_ids_in},
+    port_owner::{SCANNED_PROCESSES_MAX, process_ids_in},
     socket_table::{STATE_LISTEN, STATE_UNCONNECTED, SocketEntry},
 };
 
@@ -57,7 +57,7 @@ pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     let is_inside = |process: &u32| is_in_container(root, *process, id);
     likely.filter(is_inside).or_else(|| {
         process_ids_in(Path::new(root))
-            .take(PROCESSES_MAX)
+            .take(SCANNED_PROCESSES_MAX)
             .find(is_inside)
     })
 }
@@ -67,7 +67,7 @@ pub fn command_lines(program: &str) -> Vec<Vec<String>> {
     let read =
         |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *PROC_ROOT)).ok();
     process_ids_in(Path::new(*PROC_ROOT))
-        .take(PROCESSES_MAX)
+        .take(SCANNED_PROCESSES_MAX)
         .filter(|process| read(*process, "comm").is_some_and(|name| name.trim_end() == program))
         .filter_map(|process| {
             Some(
@@ -110,12 +110,12 @@ impl ContainerProcess {
     pub fn sockets(self, id: &str) -> Option<BoundSockets> {
         let mut sockets = BoundSockets::default();
         let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
-        for (addresses, table, state, ipv6_title) in [
+        for (addresses, table, state, ipv6_line_prefix) in [
             (&mut sockets.tcp, "tcp", STATE_LISTEN, "TCP6:"),
             (&mut sockets.udp, "udp", STATE_UNCONNECTED, "UDP6:"),
         ] {
             addresses.extend(self.local_addresses_in_state(table, state).ok()?);
-            if sockets_in_use(&ipv6, ipv6_title) > 0 {
+            if sockets_in_use(&ipv6, ipv6_line_prefix) > 0 {
                 addresses.extend(
                     self.local_addresses_in_state(&format!("{table}6"), state)
                         .ok()?,
@@ -174,13 +174,13 @@ impl SocketCounts {
 }
 
 /// Returns the socket count from the line that starts with `title`, such as `TCP: inuse 3`.
-fn sockets_in_use(counters: &str, title: &str) -> i64 {
-    counter_value(counters, title, 2)
+fn sockets_in_use(counters: &str, line_prefix: &str) -> i64 {
+    counter_value(counters, line_prefix, 2)
 }
 
 /// Returns the number in `column` of the last line that starts with `title`; 0 if there is none.
-fn counter_value(counters: &str, title: &str, column: usize) -> i64 {
-    let line = counters.lines().rfind(|line| line.starts_with(title));
+fn counter_value(counters: &str, line_prefix: &str, column: usize) -> i64 {
+    let line = counters.lines().rfind(|line| line.starts_with(line_prefix));
     line.and_then(|line| line.split(' ').nth(column)?.parse().ok())
         .unwrap_or(0)
 }

@@ -13,7 +13,7 @@ use catalog::Protocol;
 use crate::linux::sock_diag::{has_datagram_socket, has_inbound_connection};
 use crate::{
     half_open,
-    interfaces::{Reachability, interfaces, reachability, source_towards},
+    interfaces::{Reachability, interfaces, reachability, source_address_for},
 };
 
 /// Returns whether a program listens at an address of this host.
@@ -45,7 +45,7 @@ pub fn is_on_own_bridge(container: IpAddr) -> bool {
     let mut bridges = all
         .iter()
         .filter(|one| reachability(one, &all) == Reachability::HostOnly);
-    source_towards(container)
+    source_address_for(container)
         .is_some_and(|source| bridges.any(|bridge| bridge.addresses.contains(&source)))
 }
 

@@ -29,17 +29,17 @@ pub async fn probe(address: SocketAddr) -> io::Result<()> {
 /// If [`tcp_socket`] or `connect` fails.
 pub async fn probe_in_namespace(
     address: SocketAddr,
-    entrance: Option<NetworkNamespace>,
+    namespace: Option<NetworkNamespace>,
 ) -> io::Result<()> {
-    connect(address, entrance).await.map(drop)
+    connect(address, namespace).await.map(drop)
 }
 
 /// Opens a half-open connection, which the server application never sees if it is dropped at once.
 pub(crate) async fn connect(
     address: SocketAddr,
-    entrance: Option<NetworkNamespace>,
+    namespace: Option<NetworkNamespace>,
 ) -> io::Result<TcpStream> {
-    let (socket, address) = tcp_socket(address, entrance)?;
+    let (socket, address) = tcp_socket(address, namespace)?;
     #[cfg(target_os = "linux")]
     {
         // Delay the final ACK, which Linux then holds back for up to 200 ms (`TCP_DELACK_MAX`). If

@@ -123,9 +123,9 @@ impl GossipKeyProof {
 }
 
 /// Returns whether any of the proofs that `host` presented shows that it has `key`.
-pub fn has_valid_proof(host: Fingerprint, passes: &[GossipKeyProof], key: &TunnelKey) -> bool {
+pub fn has_valid_proof(host: Fingerprint, proofs: &[GossipKeyProof], key: &TunnelKey) -> bool {
     let expected = GossipKeyProof::new(key, host);
-    passes.iter().any(|pass| pass.0.ct_eq(&expected.0).into())
+    proofs.iter().any(|proof| proof.0.ct_eq(&expected.0).into())
 }
 
 fn crypto_provider() -> Arc<CryptoProvider> {
@@ -263,10 +263,10 @@ mod tests {
     fn pass_holds_only_for_its_host_and_its_key() {
         let [key, other_key] = [b"one", b"two"].map(|key| derive_key(key));
         let [host, other_host] = [1, 2].map(|fill| Fingerprint([fill; 16]));
-        let passes = [GossipKeyProof::new(&key, host)];
-        assert!(has_valid_proof(host, &passes, &key));
-        assert!(!has_valid_proof(other_host, &passes, &key));
-        assert!(!has_valid_proof(host, &passes, &other_key));
+        let proofs = [GossipKeyProof::new(&key, host)];
+        assert!(has_valid_proof(host, &proofs, &key));
+        assert!(!has_valid_proof(other_host, &proofs, &key));
+        assert!(!has_valid_proof(host, &proofs, &other_key));
         assert!(!has_valid_proof(host, &[], &key));
     }
 

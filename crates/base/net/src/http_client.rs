@@ -45,7 +45,7 @@ pub const REDIRECTS_MAX: usize = 10;
 /// Maximum number of body bytes to read; after that the connection is closed.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of bytes from the start of a response body that are kept for use in messages.
-pub const BODY_START_BYTES_MAX: usize = 1024;
+pub const BODY_PREVIEW_BYTES_MAX: usize = 1024;
 /// Limits on a response head: its size in bytes, and its number of header fields. Cookies and
 /// security policies can take tens of kilobytes. The connection's buffer grows this large only when
 /// needed.
@@ -55,7 +55,7 @@ const HEAD_FIELDS_MAX: usize = 2000;
 const COOKIES_MAX: usize = 32;
 /// How long to keep reading the body after the status has arrived. This lets a server finish its
 /// response, while an endless body cannot hold up the result.
-const BODY_START_TIMEOUT: Duration = Duration::from_millis(200);
+const BODY_PREVIEW_TIMEOUT: Duration = Duration::from_millis(200);
 /// Checks that a URL can be requested.
 ///
 /// # Errors
@@ -83,8 +83,8 @@ pub struct HttpClient {
 pub struct Response {
     /// The HTTP status code, which may be an error status.
     pub status: u16,
-    /// The body's beginning, at most [`BODY_START_BYTES_MAX`]; shorter when the body is slow.
-    pub body_start: Bytes,
+    /// The body's beginning, at most [`BODY_PREVIEW_BYTES_MAX`]; shorter when the body is slow.
+    pub body_preview: Bytes,
     /// The `Set-Cookie` values of the final response, at most [`COOKIES_MAX`]. Cookies set by
     /// redirect responses are not included.
     pub cookies: Vec<String>,
@@ -97,7 +97,7 @@ struct RequestParts {
     json: Option<Bytes>,
     cookie: String,
     /// Whether to send a POST even without a JSON body, as API commands do.
-    command: bool,
+    force_post: bool,
     headers: HeaderMap,
 }
 
@@ -156,13 +156,13 @@ pub enum HttpError {
         cause: Box<Self>,
     },
     /// The request did not finish before its deadline.
-    #[error("{url}: {late}")]
+    #[error("{url}: {timed_out}")]
     Timeout {
         /// The requested URL, without credentials.
         url: String,
         /// The operation that was in progress.
         #[source]
-        late: TimedOut,
+        timed_out: TimedOut,
     },
 }
 
@@ -202,7 +202,12 @@ impl StreamingResponse {
         let reading = self.body.read_to_end(bytes_max, None);
         let document = match deadline.within("reading the answer", reading).await {
             Ok(document) => document,
-            Err(late) => return Err(HttpError::Timeout { url, late }),
+            Err(late) => {
+                return Err(HttpError::Timeout {
+                    url,
+                    timed_out: late,
+                });
+            }
         };
         document.map_err(|error| HttpError::InvalidResponse {
             url,
@@ -311,14 +316,14 @@ impl HttpClient {
     pub async fn open_without_redirects(
         &self,
         url: &str,
-        command: bool,
+        force_post: bool,
         json: Option<String>,
         headers: HeaderMap,
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let target = HttpUrl::parse(url)?;
         let content = RequestParts {
-            command,
+            force_post,
             headers,
             json: json.map(Bytes::from),
             ..RequestParts::default()
@@ -340,11 +345,11 @@ impl HttpClient {
     ) -> Result<Response, HttpError> {
         let deadline = Deadline::after(limit);
         let response = self.follow_redirects(url, content, deadline).await?;
-        let body_deadline = deadline.at.min(Instant::now() + BODY_START_TIMEOUT);
+        let body_deadline = deadline.at.min(Instant::now() + BODY_PREVIEW_TIMEOUT);
         Ok(Response {
             status: response.status,
             cookies: response.cookies,
-            body_start: read_body_start(response.body, body_deadline).await,
+            body_preview: read_body_preview(response.body, body_deadline).await,
         })
     }
 
@@ -426,7 +431,10 @@ impl HttpClient {
 fn dial_error(target: &HttpUrl, error: DialError) -> HttpError {
     let url = target.to_string();
     match error {
-        DialError::Timeout(late) => HttpError::Timeout { url, late },
+        DialError::Timeout(late) => HttpError::Timeout {
+            url,
+            timed_out: late,
+        },
         cause => HttpError::Dial { url, cause },
     }
 }
@@ -503,7 +511,7 @@ fn build_request(
     let path = target.path.as_str();
     let mut request = match content.json {
         Some(_) => Request::post(path).header(CONTENT_TYPE, "application/json"),
-        None if content.command => Request::post(path),
+        None if content.force_post => Request::post(path),
         None => Request::get(path),
     };
     request = request
@@ -544,15 +552,15 @@ fn redirect_location(head: &Parts) -> Option<String> {
 
 /// Reads as much of the start of a response body as is available. Errors are ignored: the status is
 /// already known, and the body may be endless, slow or broken.
-async fn read_body_start(mut body: Body, body_deadline: Instant) -> Bytes {
+async fn read_body_preview(mut body: Body, body_deadline: Instant) -> Bytes {
     let mut start = BytesMut::new();
     let mut seen = 0;
     while seen < BODY_BYTES_MAX
         && let Ok(Ok(Some(data))) = timeout_at(body_deadline, body.next()).await
     {
         seen += data.len();
-        let room = BODY_START_BYTES_MAX - start.len();
-        start.extend_from_slice(&data[..data.len().min(room)]);
+        let capacity = BODY_PREVIEW_BYTES_MAX - start.len();
+        start.extend_from_slice(&data[..data.len().min(capacity)]);
     }
     start.freeze()
 }

@@ -139,11 +139,11 @@ impl Body {
     pub async fn read_to_end(
         mut self,
         bytes_max: usize,
-        silence_max: Option<Duration>,
+        idle_timeout: Option<Duration>,
     ) -> Result<Bytes, BodyError> {
         let mut whole = BytesMut::new();
         loop {
-            let piece = match silence_max {
+            let piece = match idle_timeout {
                 None => self.next().await,
                 Some(limit) => {
                     let piece = timeout(limit, self.next()).await;

@@ -26,7 +26,7 @@ pub struct Interface {
     pub addresses: Vec<IpAddr>,
     /// Whether the interface has an address with a subnet, rather than only `/32` or `/128`
     /// addresses. IPv6 link-local addresses do not count.
-    pub has_network: bool,
+    pub has_subnet: bool,
 }
 
 /// How packets from this host are routed to an address.

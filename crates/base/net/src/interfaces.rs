@@ -76,7 +76,7 @@ pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Optio
     } else if interface.kind == "bridge" {
         member_interfaces(interface, all).all(is_pair)
     } else {
-        is_pair(interface) && !interface.has_network
+        is_pair(interface) && !interface.has_subnet
     }
 }
 
@@ -108,7 +108,7 @@ pub fn interfaces() -> Vec<Interface> {
 
 fn default_route_interface() -> Vec<Interface> {
     // Any external address selects the default route; this one is reserved for documentation.
-    let address = source_towards(Ipv4Addr::new(192, 0, 2, 1).into());
+    let address = source_address_for(Ipv4Addr::new(192, 0, 2, 1).into());
     let interface = Interface {
         is_up: true,
         addresses: address.into_iter().collect(),
@@ -127,12 +127,12 @@ pub fn unspecified_source_for(destination: IpAddr) -> SocketAddr {
 
 /// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket
 /// only looks up the route and sends nothing.
-pub fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+pub fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
     let socket = match UdpSocket::bind(unspecified_source_for(destination)) {
         // All UDP ports are in use, so ask the kernel for the route through netlink instead.
         #[cfg(target_os = "linux")]
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            return rtnetlink::source_towards(destination);
+            return rtnetlink::source_address_for(destination);
         }
         socket => socket.ok()?,
     };
@@ -210,7 +210,7 @@ mod tests {
             ("bond", &["veth"], false, false, false),
         ] {
             let subject = Interface {
-                has_network,
+                has_subnet: has_network,
                 addresses: Vec::from_iter(has_host.then_some(host)),
                 ..interface(2, "subject", kind, None)
             };
@@ -225,8 +225,8 @@ mod tests {
     #[test]
     fn source_address_towards_loopback_is_loopback() {
         let loopback: IpAddr = Ipv4Addr::LOCALHOST.into();
-        assert_eq!(source_towards(loopback), Some(loopback));
+        assert_eq!(source_address_for(loopback), Some(loopback));
         #[cfg(target_os = "linux")]
-        assert_eq!(rtnetlink::source_towards(loopback), Some(loopback));
+        assert_eq!(rtnetlink::source_address_for(loopback), Some(loopback));
     }
 }

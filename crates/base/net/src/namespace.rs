@@ -17,9 +17,9 @@ use tokio::net::TcpSocket;
 /// As [`run_in_namespace`].
 pub fn tcp_socket(
     address: SocketAddr,
-    entrance: Option<NetworkNamespace>,
+    namespace: Option<NetworkNamespace>,
 ) -> io::Result<(TcpSocket, SocketAddr)> {
-    socket_in_namespace(address, entrance, |address| match address {
+    socket_in_namespace(address, namespace, |address| match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
     })
@@ -31,10 +31,10 @@ pub fn tcp_socket(
 /// As [`run_in_namespace`].
 pub fn socket_in_namespace<S>(
     address: SocketAddr,
-    entrance: Option<NetworkNamespace>,
+    namespace: Option<NetworkNamespace>,
     create: impl FnOnce(SocketAddr) -> io::Result<S>,
 ) -> io::Result<(S, SocketAddr)> {
-    let Some(NetworkNamespace { process, inode, ip }) = entrance else {
+    let Some(NetworkNamespace { process, inode, ip }) = namespace else {
         return Ok((create(address)?, address));
     };
     let address = SocketAddr::new(ip, address.port());

@@ -9,7 +9,7 @@ use catalog::Protocol;
 use crate::socket_table::{STATE_LISTEN, SocketEntry};
 
 /// Maximum number of processes to inspect.
-pub(crate) const PROCESSES_MAX: usize = 32_768;
+pub(crate) const SCANNED_PROCESSES_MAX: usize = 32_768;
 
 /// A process that has bound a port. It is displayed as `nginx (pid 12)`.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub fn find_owner(protocol: Protocol, address: SocketAddr) -> Option<PortOwner> 
         return None;
     }
     let owns_one = |process: &u32| socket_inodes(*process).any(|inode| sockets.contains(&inode));
-    let pid = process_ids().take(PROCESSES_MAX).find(owns_one)?;
+    let pid = process_ids().take(SCANNED_PROCESSES_MAX).find(owns_one)?;
     let name = process_name(pid);
     Some(PortOwner { name, pid })
 }

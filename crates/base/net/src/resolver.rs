@@ -34,7 +34,7 @@ use self::{
     query::{QueryAnswer, QueryError, query},
     settings::ResolvConf,
 };
-use crate::interfaces::source_towards;
+use crate::interfaces::source_address_for;
 use sys::files::file_fingerprint::FileFingerprint;
 use sys::process::descriptors;
 
@@ -45,7 +45,7 @@ const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 const CACHED_NAMES_MAX: usize = 1024;
 /// How long to wait for the second address family after the first has answered. Some name servers
 /// ignore AAAA queries.
-const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
+const SECOND_IP_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of targets of an SRV name.
 const SRV_TARGETS_MAX: usize = 64;
 /// The port of name servers.
@@ -72,7 +72,7 @@ struct SharedResolverState {
 /// configuration.
 #[derive(Debug)]
 struct SystemConfig {
-    stamps: [Option<FileFingerprint>; 2],
+    fingerprints: [Option<FileFingerprint>; 2],
     settings: ResolvConf,
     hosts: Hosts,
     cache: Mutex<HashMap<String, (Instant, ResolvedAddresses)>>,
@@ -186,7 +186,7 @@ impl Resolver {
                 addresses
             }
         };
-        order::sort_by_reachability(&mut addresses.ips, source_towards);
+        order::sort_by_reachability(&mut addresses.ips, source_address_for);
         Ok(addresses)
     }
 
@@ -248,33 +248,34 @@ fn is_srv_name(name: &str) -> bool {
 impl SharedResolverState {
     /// Returns the system's resolver configuration, rereading its files if they have changed.
     fn system_config(&self) -> Arc<SystemConfig> {
-        let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
+        let fingerprints =
+            [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
         let mut system = sys::lock(&self.system);
         if let Some(system) = &*system
-            && system.stamps == stamps
+            && system.fingerprints == fingerprints
         {
             return system.clone();
         }
         let files = [&self.resolv_conf, &self.hosts].map(std::fs::read);
         // If file descriptors have run out, keep the last known settings; the next lookup rereads
         // the files.
-        let is_short = |file: &io::Result<_>| {
+        let is_exhaustion = |file: &io::Result<_>| {
             file.as_ref()
                 .is_err_and(descriptors::is_resource_exhaustion)
         };
-        let is_short = files.iter().any(is_short);
-        if is_short && let Some(system) = &*system {
+        let is_exhaustion = files.iter().any(is_exhaustion);
+        if is_exhaustion && let Some(system) = &*system {
             return system.clone();
         }
         // A missing file means its defaults, as in libc.
         let [resolv_conf, hosts] = files.map(Result::unwrap_or_default);
         let fresh = Arc::new(SystemConfig {
-            stamps,
+            fingerprints,
             settings: ResolvConf::parse(&resolv_conf, self.port),
             hosts: Hosts::parse(&hosts),
             cache: Mutex::default(),
         });
-        if is_short {
+        if is_exhaustion {
             return fresh;
         }
         system.insert(fresh).clone()
@@ -329,17 +330,17 @@ fn query_with_search_list<'a>(
     lookup: LookupKind,
 ) -> BoxFuture<'a, Result<QueryAnswer, ResolveError>> {
     Box::pin(async move {
-        let fail = |reason: String, shortage| ResolveError {
+        let fail = |reason: String, local_error| ResolveError {
             name: name.to_owned(),
             reason,
-            local_error: shortage,
+            local_error,
         };
         let candidates = settings.candidate_names(name);
         let candidates = candidates.map_err(|reason| fail(reason, None))?;
         let mut failure = None;
         for candidate in &candidates {
             let answer = match lookup {
-                LookupKind::Addresses => addresses(settings, candidate).await,
+                LookupKind::Addresses => query_addresses(settings, candidate).await,
                 LookupKind::Services => query(settings, candidate, RecordType::SRV).await,
             };
             match answer {
@@ -355,13 +356,13 @@ fn query_with_search_list<'a>(
             LookupKind::Addresses => "the name servers have no address for it",
             LookupKind::Services => "the name servers have no SRV record for it",
         };
-        let (reason, shortage) = failure.unwrap_or_else(|| (missing.to_owned(), None));
-        Err(fail(reason, shortage))
+        let (reason, local_error) = failure.unwrap_or_else(|| (missing.to_owned(), None));
+        Err(fail(reason, local_error))
     })
 }
 
 /// Queries the A and AAAA records of a fully qualified name concurrently, and merges the answers.
-async fn addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnswer, QueryError> {
+async fn query_addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnswer, QueryError> {
     let mut v4 = std::pin::pin!(query(settings, name, RecordType::A));
     if settings.is_v4_only {
         return v4.await;
@@ -381,7 +382,7 @@ async fn merge_family_answers(
 ) -> Result<QueryAnswer, QueryError> {
     match first {
         Ok(mut answer) if !answer.records.is_empty() => {
-            match tokio::time::timeout(SECOND_FAMILY_TIMEOUT, second).await {
+            match tokio::time::timeout(SECOND_IP_FAMILY_TIMEOUT, second).await {
                 Ok(Ok(second)) if second.records.is_empty() => {}
                 Ok(Ok(second)) => {
                     answer.records.extend(second.records);

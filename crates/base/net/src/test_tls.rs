@@ -14,7 +14,7 @@ use rustls::{
 use tokio_rustls::TlsAcceptor;
 
 /// Returns a dialer that trusts only the test root CA.
-pub fn trusting_dialer() -> Dialer {
+pub fn dialer_trusting_test_ca() -> Dialer {
     let root = include_bytes!("../tests/vectors/tls/root.der");
     let root = CertificateDer::from(&root[..]);
     Dialer::with_root_certificates(Resolver::default(), vec![root]).unwrap()

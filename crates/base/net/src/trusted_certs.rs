@@ -122,8 +122,8 @@ fn load_roots(
     }
     // Fail if file descriptors ran out while loading. Continuing would leave some certificates
     // missing for the life of this process.
-    let is_short = |error: &rustls_native_certs::Error| is_caused_by_exhaustion(error);
-    if let Some(at) = loaded.errors.iter().position(is_short) {
+    let is_exhaustion = |error: &rustls_native_certs::Error| is_caused_by_exhaustion(error);
+    if let Some(at) = loaded.errors.iter().position(is_exhaustion) {
         return Err(io::Error::other(loaded.errors.swap_remove(at)));
     }
     if loaded.certs.is_empty() {

@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Problem, join_non_empty, printable};
+use crate::{Problem, ProblemCode, join_non_empty, printable};
 
 /// Exit codes of the operator's commands. They are part of the interface;
 /// `docs/reference/commands.md` and `--help` show them.
@@ -98,14 +98,14 @@ impl Error {
     /// Prepends `outcome` to the remedy. It tells the user what the command did after the failure,
     /// such as a rollback.
     #[must_use]
-    pub fn with_outcome(self, outcome: &str) -> Self {
+    pub fn prepend_to_remedy(self, outcome: &str) -> Self {
         let remedy = join_non_empty(outcome, "; ", &self.problem.remedy);
         self.fix(remedy)
     }
 
     /// Whether the agent responded with 404: the API path or the requested resource is unknown.
     pub fn is_not_found(&self) -> bool {
-        self.problem.code == Some(Code::NotFound)
+        self.problem.code == Some(ProblemCode::NotFound)
     }
 }
 

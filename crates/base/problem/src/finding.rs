@@ -3,14 +3,15 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Problem, Severity};
+use crate::{Problem, ProblemCode, Severity};
 
 /// Result of one step of a diagnosis.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum Mark {
+#[schemars(rename = "Mark")]
+pub enum FindingStatus {
     /// No problem.
     Ok,
     /// The step found something that deserves attention, but is not a failure.
@@ -25,7 +26,7 @@ pub struct Finding {
     /// Stable identifier of what the step checked, for use in scripts.
     pub step: String,
     /// Whether the step passed, has a warning, or failed.
-    pub state: Mark,
+    pub state: FindingStatus,
     /// Description of the result.
     pub what: String,
     /// Cause of the result.
@@ -37,7 +38,7 @@ pub struct Finding {
     pub command: Option<String>,
     /// Machine-readable code of the step's problem. Not serialised.
     #[serde(skip)]
-    pub code: Option<Code>,
+    pub code: Option<ProblemCode>,
 }
 
 impl Finding {
@@ -49,7 +50,7 @@ impl Finding {
     /// Marks the step as passed, keeping its cause and remedy as hints.
     #[must_use]
     pub fn into_passed(mut self) -> Self {
-        self.state = Mark::Ok;
+        self.state = FindingStatus::Ok;
         self
     }
 }
@@ -61,8 +62,8 @@ impl From<Problem> for Finding {
             fix: present(problem.remedy_with_command()),
             step: problem.part,
             state: match problem.severity {
-                Severity::Warning => Mark::Warning,
-                Severity::Failed => Mark::Failed,
+                Severity::Warning => FindingStatus::Warning,
+                Severity::Failed => FindingStatus::Failed,
             },
             what: problem.what,
             cause: present(problem.cause),

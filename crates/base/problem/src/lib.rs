@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     error::{Error, Exit},
-    finding::{Finding, Mark},
+    finding::{Finding, FindingStatus},
     register::{Reporter, current_problems},
 };
 
@@ -38,7 +38,7 @@ pub enum Severity {
 /// serialised codes never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Code {
+pub enum ProblemCode {
     /// Another process uses a TCP service port. The problem's subject is the port number.
     TcpPortInUse,
     /// Another process uses a UDP service port. The problem's subject is the port number.
@@ -82,7 +82,7 @@ pub struct Problem {
     /// problems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
-    pub code: Option<Code>,
+    pub code: Option<ProblemCode>,
     /// Redacted text that is shown instead of the problem's other texts to readers who may not see
     /// the arguments and output of health checks. `None` if the problem contains nothing
     /// confidential.
@@ -136,14 +136,14 @@ impl Problem {
     /// Sets the command that fixes the problem. Untrusted values must be quoted with
     /// [`shell_quote`].
     #[must_use]
-    pub fn run(mut self, command: impl Into<String>) -> Self {
+    pub fn with_command(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
         self
     }
 
     /// Sets the machine-readable code.
     #[must_use]
-    pub fn with_code(mut self, code: Code) -> Self {
+    pub fn with_code(mut self, code: ProblemCode) -> Self {
         self.code = Some(code);
         self
     }
@@ -152,7 +152,7 @@ impl Problem {
     /// health check. Unauthorised readers see `headline` instead, so it must not quote either of
     /// those.
     #[must_use]
-    pub fn confidential(mut self, headline: &str) -> Self {
+    pub fn with_redacted_headline(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());
         self
     }
@@ -195,7 +195,7 @@ mod tests {
     fn line_leaves_out_missing_pieces() {
         let problem = Problem::failed("dns", "port 53 is in use");
         assert_eq!(problem.to_string(), "port 53 is in use");
-        let problem = problem.run("kill 7");
+        let problem = problem.with_command("kill 7");
         assert_eq!(problem.to_string(), "port 53 is in use; kill 7");
         assert_eq!(
             problem.because("named holds it").fix("stop it").to_string(),

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only
-/// [`Backoff::next_deadline`] and [`Backoff::pending_deadline`] read the clock, so pure code can
+/// [`Backoff::start_next_delay`] and [`Backoff::pending_deadline`] read the clock, so pure code can
 /// use the rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
@@ -38,13 +38,13 @@ impl Backoff {
 
     /// Like [`Backoff::next_delay`], but capped at `max`, for callers whose limit varies.
     pub fn next_delay_up_to(&mut self, max: Duration) -> Duration {
-        let pause = self.current.min(max);
-        self.current = pause.saturating_mul(2);
-        pause
+        let delay = self.current.min(max);
+        self.current = delay.saturating_mul(2);
+        delay
     }
 
     /// Starts the next delay and returns its deadline.
-    pub fn next_deadline(&mut self) -> Instant {
+    pub fn start_next_delay(&mut self) -> Instant {
         let stable_time = BACKOFF_RESET_AFTER.max(self.max);
         if self.due.is_some_and(|due| due.elapsed() > stable_time) {
             self.reset();
@@ -53,7 +53,7 @@ impl Backoff {
         *self.due.insert(due)
     }
 
-    /// Returns the deadline set by [`Backoff::next_deadline`]; `None` if the next attempt is
+    /// Returns the deadline set by [`Backoff::start_next_delay`]; `None` if the next attempt is
     /// already due.
     pub fn pending_deadline(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
@@ -92,13 +92,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quiet_time_resets_the_delay() {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND);
-        for (quiet, pause) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
+        for (quiet, delay) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
             tokio::time::advance(quiet * SECOND).await;
             assert_eq!(backoff.pending_deadline(), None);
-            let due = backoff.next_deadline();
-            assert_eq!(due - Instant::now(), pause * SECOND);
+            let due = backoff.start_next_delay();
+            assert_eq!(due - Instant::now(), delay * SECOND);
             assert_eq!(backoff.pending_deadline(), Some(due));
-            tokio::time::advance(pause * SECOND).await;
+            tokio::time::advance(delay * SECOND).await;
         }
     }
 

@@ -63,7 +63,7 @@ pub fn gossip_messages(kind: &str) -> Vec<String> {
 ///
 /// # Panics
 /// If a message fails to decode or loses a value.
-pub fn assert_messages_survive<T: Serialize + DeserializeOwned>(
+pub fn assert_messages_round_trip<T: Serialize + DeserializeOwned>(
     messages: impl IntoIterator<Item = String>,
 ) {
     for text in messages {
@@ -72,20 +72,24 @@ pub fn assert_messages_survive<T: Serialize + DeserializeOwned>(
         let ours = serde_json::to_string(&ours).expect("a message can be encoded");
         let [recorded, ours] =
             [&text, &ours].map(|json| serde_json::from_str(json).expect("it is JSON"));
-        assert_eq!(lost_paths(&recorded, &ours, Value::eq), [""; 0], "{text}");
+        assert_eq!(
+            missing_or_changed_json_paths(&recorded, &ours, Value::eq),
+            [""; 0],
+            "{text}"
+        );
     }
 }
 
 /// Returns the JSON paths in `recorded` that are missing from `ours`, or whose values `is_same`
 /// rejects. `ours` may have additional keys.
-pub fn lost_paths(
+pub fn missing_or_changed_json_paths(
     recorded: &Value,
     ours: &Value,
     is_same: fn(&Value, &Value) -> bool,
 ) -> Vec<String> {
     let below = |step: String, recorded: &Value, ours: Option<&Value>| match ours {
         Some(ours) => {
-            let places = lost_paths(recorded, ours, is_same).into_iter();
+            let places = missing_or_changed_json_paths(recorded, ours, is_same).into_iter();
             places.map(|place| format!("{step}{place}")).collect()
         }
         None => vec![step],
@@ -108,7 +112,7 @@ pub fn lost_paths(
 ///
 /// # Panics
 /// If that content lacks a value, or has a later version.
-pub fn assert_state_survives(file: StateFile, rewrite: impl Fn(&StateDirectory) -> Vec<u8>) {
+pub fn assert_state_round_trips(file: StateFile, rewrite: impl Fn(&StateDirectory) -> Vec<u8>) {
     let values = |content: &[u8]| {
         let values = serde_json::Deserializer::from_slice(content).into_iter::<Value>();
         Value::from_iter(values.map(|value| value.expect("a state file has JSON")))
@@ -118,7 +122,7 @@ pub fn assert_state_survives(file: StateFile, rewrite: impl Fn(&StateDirectory) 
         fs::write(path.path().join(file.name), &text).expect("it is writable");
         let ours = values(&rewrite(&StateDirectory::open(path.path(), true)));
         let recorded = values(text.as_bytes());
-        let lost = lost_paths(&recorded, &ours, Value::eq);
+        let lost = missing_or_changed_json_paths(&recorded, &ours, Value::eq);
         assert_eq!(lost, [""; 0], "{} of {release}", file.name);
         let version = |values: &Value| values[0]["version"].as_u64().unwrap_or(1);
         assert_eq!(
@@ -140,6 +144,9 @@ mod tests {
         let recorded = json!({ "kept": 1, "gone": 2, "list": [{ "port": 80 }, 4] });
         let ours = json!({ "kept": 1, "added": 2, "list": [{ "port": "80" }] });
         let places = [".gone", ".list[0].port: 80 became \"80\"", ".list[1]"];
-        assert_eq!(lost_paths(&recorded, &ours, Value::eq), places);
+        assert_eq!(
+            missing_or_changed_json_paths(&recorded, &ours, Value::eq),
+            places
+        );
     }
 }

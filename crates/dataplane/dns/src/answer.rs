@@ -18,7 +18,7 @@ use super::{
 /// lost and can be forged.
 pub(super) const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
 /// Maximum length of a UDP response, in bytes, if the client does not announce a limit with EDNS.
-const NON_EDNS_BYTES_MAX: u16 = 512;
+const NON_EDNS_RESPONSE_BYTES_MAX: u16 = 512;
 /// Maximum number of addresses or ports in an answer. If there are more, each answer has a
 /// different selection.
 const ANSWER_RECORDS_MAX: usize = 256;
@@ -90,8 +90,8 @@ fn write_response(
         (QueryTransport::Stream, _) => u16::MAX,
         (_, Some(edns)) => edns
             .max_payload()
-            .clamp(NON_EDNS_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
-        (_, None) => NON_EDNS_BYTES_MAX,
+            .clamp(NON_EDNS_RESPONSE_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
+        (_, None) => NON_EDNS_RESPONSE_BYTES_MAX,
     };
     let mut encoder = BinEncoder::new(out);
     encoder.set_max_size(longest);
@@ -112,7 +112,7 @@ fn write_response(
                 QueryOutcome::Answered
             } else if matches!(query.query_class, DNSClass::IN | DNSClass::ANY) {
                 let name = query.name.to_lowercase();
-                writer.write_lookup(zone, &zone.find(&name), query.query_type, rotation)?
+                writer.write_lookup_result(zone, &zone.find(&name), query.query_type, rotation)?
             } else {
                 writer.set_refused()
             };
@@ -155,7 +155,7 @@ impl ResponseWriter<'_> {
         QueryOutcome::Refused
     }
 
-    fn write_lookup(
+    fn write_lookup_result(
         &mut self,
         zone: &Zone,
         found: &ZoneLookup<'_>,
@@ -172,7 +172,7 @@ impl ResponseWriter<'_> {
         };
         self.head.authoritative = true;
         if let Some(node) = node {
-            self.write_node(zone, node, kind, rotation)?;
+            self.write_node_records(zone, node, kind, rotation)?;
             if self.counts.answers > 0 || self.head.truncation {
                 return Ok(QueryOutcome::Answered);
             }
@@ -189,7 +189,7 @@ impl ResponseWriter<'_> {
         Ok(QueryOutcome::NoName)
     }
 
-    fn write_node(
+    fn write_node_records(
         &mut self,
         zone: &Zone,
         node: &ZoneNode<'_>,

@@ -48,7 +48,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Serves DNS at `address` until `shutdown`. Blocks, so call it on a dedicated thread.
 pub fn run(
     address: SocketAddr,
-    facts: ZoneSettings,
+    settings: ZoneSettings,
     views_rx: watch::Receiver<Arc<View>>,
     status: &Arc<SharedDnsStatus>,
     shutdown: &CancellationToken,
@@ -57,7 +57,7 @@ pub fn run(
         .enable_all()
         .build();
     let served = runtime.and_then(|runtime| {
-        let served = shutdown.run_until_cancelled(serve(address, facts, views_rx, status));
+        let served = shutdown.run_until_cancelled(serve(address, settings, views_rx, status));
         runtime.block_on(served).unwrap_or(Ok(()))
     });
     if let Err(error) = served {
@@ -68,7 +68,7 @@ pub fn run(
 
 async fn serve(
     address: SocketAddr,
-    facts: ZoneSettings,
+    settings: ZoneSettings,
     mut views_rx: watch::Receiver<Arc<View>>,
     status: &Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
@@ -78,7 +78,7 @@ async fn serve(
     if routes::wait_for_routing(&mut views_rx).await.is_none() {
         return Ok(());
     }
-    let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(facts)));
+    let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(settings)));
     tokio::select! {
         // Polled first, so that the zone is filled before the first answer.
         biased;

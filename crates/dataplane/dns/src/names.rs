@@ -40,7 +40,7 @@ pub struct ServiceLabels<'a> {
 /// it is called only for services with the same label.
 pub fn assign_labels<'a>(
     services: impl IntoIterator<Item = &'a str>,
-    oldest: impl Fn(&str) -> Timestamp,
+    oldest_instance_time: impl Fn(&str) -> Timestamp,
 ) -> ServiceLabels<'a> {
     let mut by_label: BTreeMap<String, &str> = BTreeMap::new();
     let mut nameless = Vec::new();
@@ -57,7 +57,7 @@ pub fn assign_labels<'a>(
                 place.insert(service);
             }
             Entry::Occupied(mut place) => {
-                let rank = |name| (oldest(name), name);
+                let rank = |name| (oldest_instance_time(name), name);
                 let (first, second) = match *place.get() {
                     other if rank(other) <= rank(service) => (other, service),
                     other => (service, other),

@@ -45,11 +45,11 @@ impl ResponseRateLimiter {
         &mut self,
         source: IpAddr,
         query_bytes: usize,
-        answer: usize,
-        second: impl FnOnce() -> u64,
+        response_bytes: usize,
+        now_secs: impl FnOnce() -> u64,
     ) -> bool {
         let free = 2 * (query_bytes + IP_UDP_HEADER_BYTES);
-        let sent = answer + IP_UDP_HEADER_BYTES;
+        let sent = response_bytes + IP_UDP_HEADER_BYTES;
         // Exempt small responses, which amplify little, and loopback sources, which another host
         // cannot spoof.
         if sent <= free || source.is_loopback() {
@@ -62,9 +62,12 @@ impl ResponseRateLimiter {
         };
         let place = self.hash.hash_one(network) % RATE_COUNTER_SLOTS as u64;
         let slot = &mut self.slots[place as usize];
-        let second = second();
-        if slot.second != second {
-            *slot = RateCounter { second, sent: 0 };
+        let now_secs = now_secs();
+        if slot.second != now_secs {
+            *slot = RateCounter {
+                second: now_secs,
+                sent: 0,
+            };
         }
         slot.sent = slot.sent.saturating_add(sent - free);
         slot.sent <= RESPONSE_BYTES_PER_SECOND

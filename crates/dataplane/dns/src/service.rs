@@ -90,12 +90,12 @@ impl ServiceRecords {
     }
 }
 
-fn service_endpoints(name: &Name, ttl: u32, contacts: &[InstanceAddress]) -> Vec<ServiceEndpoint> {
+fn service_endpoints(name: &Name, ttl: u32, addresses: &[InstanceAddress]) -> Vec<ServiceEndpoint> {
     let mut by_address: BTreeMap<SocketAddr, (u8, BTreeSet<u16>)> = BTreeMap::new();
-    for contact in contacts {
-        let (weight, ports) = by_address.entry(contact.address).or_default();
-        *weight = contact.weight.max(*weight);
-        ports.insert(contact.service_port);
+    for instance in addresses {
+        let (weight, ports) = by_address.entry(instance.address).or_default();
+        *weight = instance.weight.max(*weight);
+        ports.insert(instance.service_port);
     }
     by_address
         .into_iter()

@@ -43,7 +43,7 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status: Status::Alive,
     }
 }

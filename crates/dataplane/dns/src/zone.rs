@@ -145,15 +145,15 @@ fn parse_name(text: &str) -> Name {
 
 impl Zone {
     /// A zone without services.
-    pub(super) fn new(facts: ZoneSettings) -> Self {
+    pub(super) fn new(settings: ZoneSettings) -> Self {
         Self {
-            services_address_records: AddressRecords::new(facts.ttl, facts.services),
-            server_address_records: AddressRecords::new(facts.ttl, [facts.server]),
-            soa: build_soa_record(facts.ttl, Timestamp::EPOCH),
-            ns: EncodedRecord::new(facts.ttl, RData::NS(NS(parse_name("ns.sidecar.")))),
+            services_address_records: AddressRecords::new(settings.ttl, settings.services),
+            server_address_records: AddressRecords::new(settings.ttl, [settings.server]),
+            soa: build_soa_record(settings.ttl, Timestamp::EPOCH),
+            ns: EncodedRecord::new(settings.ttl, RData::NS(NS(parse_name("ns.sidecar.")))),
             services: HashMap::new(),
             nameless: Vec::new(),
-            settings: facts,
+            settings,
         }
     }
 
@@ -170,7 +170,7 @@ impl Zone {
         for owner in services_owning_ports(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
         }
-        for (port, route) in routes.served_routes() {
+        for (port, route) in routes.tcp_routes_with_endpoints() {
             let inputs = inputs_by_service.entry(&route.service).or_default();
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);

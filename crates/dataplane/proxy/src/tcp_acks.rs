@@ -19,7 +19,7 @@ const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
 /// `TIME_WITHOUT_ACK_MAX` alone is not enough, since an idle connection gets no ACKs either. Six
 /// retransmissions take at least 12 s: the first follows after 0.2 s, and the backoff doubles each
 /// time.
-const LOST_PEER_RETRANSMISSIONS_MIN: u8 = 6;
+const RETRANSMISSIONS_BEFORE_LOSS: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.
 const IN_FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -88,7 +88,7 @@ struct TcpAckState {
     /// Number of segments without an acknowledgement.
     in_flight: u32,
     /// Time since the last acknowledgement.
-    silence: Duration,
+    since_last_ack: Duration,
 }
 
 impl TcpAckState {
@@ -99,13 +99,13 @@ impl TcpAckState {
         Some(Self {
             retransmissions: info[2].max(info[3]),
             in_flight: u32::from_ne_bytes(info.get(24..28)?.try_into().ok()?),
-            silence: Duration::from_millis(silence.into()),
+            since_last_ack: Duration::from_millis(silence.into()),
         })
     }
 
     fn is_peer_lost(self) -> bool {
-        self.retransmissions >= LOST_PEER_RETRANSMISSIONS_MIN
-            && self.silence >= TIME_WITHOUT_ACK_MAX
+        self.retransmissions >= RETRANSMISSIONS_BEFORE_LOSS
+            && self.since_last_ack >= TIME_WITHOUT_ACK_MAX
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
             let mut client = socket.connect(peer).await.unwrap();
             client.write_all(b"x").await.unwrap();
             let seen = read_acks(&client).unwrap().expect("the connection is open");
-            assert!(seen.silence < TIME_WITHOUT_ACK_MAX, "{seen:?}");
+            assert!(seen.since_last_ack < TIME_WITHOUT_ACK_MAX, "{seen:?}");
             client.shutdown().await.unwrap();
             assert!(read_acks(&client).unwrap().is_some(), "half of it is open");
             assert!(!lost_peers().unwrap().contains(&peer));
@@ -147,7 +147,7 @@ mod tests {
             let seen = TcpAckState {
                 retransmissions,
                 in_flight: 1,
-                silence: Duration::from_secs(secs),
+                since_last_ack: Duration::from_secs(secs),
             };
             assert_eq!(seen.is_peer_lost(), is_lost, "{seen:?}");
         }

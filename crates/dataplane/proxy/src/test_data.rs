@@ -103,7 +103,7 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status: Status::Alive,
     }
 }

@@ -9,7 +9,7 @@ use problem::{Error, Problem, Severity};
 use crate::{
     console::Console,
     data::{
-        hazards::{NewTarget, redirect_target},
+        hazards::{NewDataPath, changed_data_path},
         local::{current_mount_records, may_have_data},
     },
     engine::{image, volumes::has_files_in},
@@ -78,7 +78,7 @@ async fn check_data_path(
     name: &str,
 ) -> Option<FailedCheck> {
     let Some(container) = plan.last_container(name) else {
-        return unverified_path_warning(docker, plan, name).await;
+        return unverified_data_path_warning(docker, plan, name).await;
     };
     if container.path_variables.is_empty() {
         return None;
@@ -102,14 +102,14 @@ async fn check_data_path(
         };
         let mut records = container.records.iter().filter(keeps_data);
         let is_migrated =
-            match records.find_map(|record| redirect_target(service, record, old, &new)) {
+            match records.find_map(|record| changed_data_path(service, record, old, &new)) {
                 None => continue,
                 // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is
                 // a parent of the old one.
-                Some(NewTarget::Sibling(path)) => {
+                Some(NewDataPath::Sibling(path)) => {
                     !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
                 }
-                Some(NewTarget::OutsideOfMount) => false,
+                Some(NewDataPath::OutsideOfMount) => false,
             };
         if has_files(old).await {
             let mut check = image_data_path_error(name, &variable, old, &new, plan.fix_wording());
@@ -132,7 +132,7 @@ async fn check_data_path(
 /// Warns if a service has data, but none of its path variables (such as `PGDATA`) points to it. The
 /// variables cannot be compared with their earlier values if plain Compose or version 0.7.0 removed
 /// the old container.
-async fn unverified_path_warning(
+async fn unverified_data_path_warning(
     docker: &DockerClient,
     plan: &Plan<'_>,
     name: &str,
@@ -184,7 +184,7 @@ async fn has_files_at(
         .project
         .scan
         .contents_of(Some(&innermost.source))
-        .is_filled()
+        .has_files()
     {
         return false;
     }

@@ -23,7 +23,7 @@ pub struct Invocation {
     pub env_files: Vec<PathBuf>,
     pub options: DeployOptions,
     /// Cached Compose output, shared with the earlier stages.
-    pub answers: Rc<RefCell<OutputCache>>,
+    pub compose_cache: Rc<RefCell<OutputCache>>,
 }
 
 /// The services that are to run on this host.
@@ -79,7 +79,7 @@ impl Invocation {
         if let ServiceSelection::Named(names) = &self.services {
             return names
                 .iter()
-                .map(|word| resolve_service_name(project, word))
+                .map(|argument| resolve_service_name(project, argument))
                 .collect();
         }
         let previous = previous.ok_or_else(|| {
@@ -118,8 +118,8 @@ impl Invocation {
         project: &Project,
         previous: Option<&Placement>,
     ) -> Result<BTreeSet<String>, Error> {
-        let unlabelled = |word: &String| {
-            let name = resolve_service_name(project, word)?;
+        let unlabelled = |argument: &String| {
+            let name = resolve_service_name(project, argument)?;
             match project.services[&name].label("ProxyMode") {
                 None | Some("http") => Ok(name),
                 Some(mode) => Err(Error::usage(format!(
@@ -128,33 +128,36 @@ impl Invocation {
                 ))),
             }
         };
-        let kept = previous.filter(|_| !self.clears_http());
+        let kept = previous.filter(|_| !self.clears_http_services());
         let mut services = kept
             .map(|previous| previous.http.clone())
             .unwrap_or_default();
-        for word in self.http.iter().filter(|word| !word.is_empty()) {
-            services.insert(unlabelled(word)?);
+        for argument in self.http.iter().filter(|argument| !argument.is_empty()) {
+            services.insert(unlabelled(argument)?);
         }
         Ok(services)
     }
 
-    pub(super) fn clears_http(&self) -> bool {
+    pub(super) fn clears_http_services(&self) -> bool {
         self.http.iter().any(String::is_empty)
     }
 }
 
 /// Resolves an argument to a service name. The `project/` prefix is optional.
-fn resolve_service_name(project: &Project, word: &str) -> Result<String, Error> {
-    let name = word
+fn resolve_service_name(project: &Project, argument: &str) -> Result<String, Error> {
+    let name = argument
         .strip_prefix(&format!("{}/", project.name))
-        .unwrap_or(word);
+        .unwrap_or(argument);
     if project.services.contains_key(name) {
         return Ok(name.to_owned());
     }
     let names = Vec::from_iter(project.service_names());
     Err(Error::usage(match similar_names(name, &names).first() {
-        Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
-        None => format!("unknown service {word:?}; {}", describe_services(project)),
+        Some(meant) => format!("unknown service {argument:?}; did you mean {meant}?"),
+        None => format!(
+            "unknown service {argument:?}; {}",
+            describe_services(project)
+        ),
     }))
 }
 

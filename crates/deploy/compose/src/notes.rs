@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use api_types::Mode;
 use catalog::ProxyMode;
-use discovery::docker::project::{DIRECT_LABEL, INGRESS_LABEL};
+use discovery::docker::project::{CALLED_DIRECTLY_LABEL, INGRESS_LABEL};
 use problem::{Problem, printable};
 use sys::text::format_list;
 
@@ -19,7 +19,7 @@ use crate::{
         renewal::{keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
-    plan::{Drawback, Plan, differences},
+    plan::{Plan, StaleSettingsIssue, differences},
     project::{mount::Persistence, sections::unescape_dollars},
 };
 
@@ -49,7 +49,7 @@ impl fmt::Display for Note {
 pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
-        notes.extend(notes_on_local(plan, name, compose));
+        notes.extend(notes_on_local_service(plan, name, compose));
     }
     for name in plan
         .service_names()
@@ -89,11 +89,11 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
              upgrade. To remove it, run this command once with {name}, then without."
         ));
     }
-    let mut awaited = Vec::new();
+    let mut missing_dependencies = Vec::new();
     for (name, stand_in) in &plan.placement.stand_ins {
         let service = &plan.project.services[name];
         let is_missing = !plan.runs_elsewhere(name);
-        if let Some(note) = note_on_hidden(plan, name) {
+        if let Some(note) = note_on_hidden_service(plan, name) {
             notes.push(note);
         } else if !stand_in.is_active {
             notes.push(format!(
@@ -101,7 +101,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
                  this command again once another host runs it."
             ));
         } else if is_missing && stand_in.has_check {
-            awaited.push(name);
+            missing_dependencies.push(name);
         }
         if service.has_proxy_settings()
             && stand_in.image_ports.is_empty()
@@ -115,15 +115,15 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     // Skip this note if a similar project under another name was found. Its advice could then lead
     // the user to start a second database.
-    if !awaited.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
-        let awaited = format_list(awaited);
+    if !missing_dependencies.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
+        let missing_dependencies = format_list(missing_dependencies);
         let unseen = if plan.cluster.is_guest {
             ", or your invitation does not include it"
         } else {
             ""
         };
         notes.push(format!(
-            "No host runs {awaited} yet{unseen}. Until one does, `docker compose up --wait` and \
+            "No host runs {missing_dependencies} yet{unseen}. Until one does, `docker compose up --wait` and \
              `condition: service_healthy` keep waiting."
         ));
     }
@@ -165,30 +165,33 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
         } else {
             &mut warnings
         };
-        notes.extend(note_on_ingress(plan, name).filter(|_| gets_ingress(plan, name)));
-        routine.extend(note_on_direct(plan, name));
+        notes.extend(note_on_ingress(plan, name).filter(|_| gains_ingress(plan, name)));
+        routine.extend(note_on_direct_label(plan, name));
         warnings.extend(note_on_trusted_proxy(plan, name));
         warnings.extend(note_on_empty_home(plan, name).map(Note::into_text));
     }
     warnings.extend(note_on_outdated_stand_ins(plan));
-    for (name, drawback) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
-        let note = note_on_recreation(plan, name, drawback.as_ref()).map(Note::into_text);
+    for (name, issue) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
+        let note = note_on_recreation(plan, name, issue.as_ref()).map(Note::into_text);
         if changes_data_source(plan, name) {
             warnings.extend(note);
-        } else if drawback.is_some() {
+        } else if issue.is_some() {
             // Only mention a recreation that sidecar causes. Otherwise the user has changed the
             // service, and expects a new container.
             routine.extend(note);
         }
     }
-    for (name, drawback) in &plan.drawbacks {
-        let may_fail = !matches!(drawback, Drawback::NoLink(_) | Drawback::Detour(_));
+    for (name, issue) in &plan.stale_settings_issues {
+        let may_fail = !matches!(
+            issue,
+            StaleSettingsIssue::NoLink(_) | StaleSettingsIssue::NeedlessStandIn(_)
+        );
         let notes = if may_fail {
             &mut warnings
         } else {
             &mut routine
         };
-        notes.push(note_on_drawback(name, drawback));
+        notes.push(note_on_stale_settings(name, issue));
     }
     if plan.placement.services != plan.previous.services {
         routine.extend(notes_on_unshared_source_mounts(plan, &plan.local));
@@ -197,7 +200,7 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
             plan.placement
                 .stand_ins
                 .keys()
-                .filter_map(|name| note_on_hidden(plan, name)),
+                .filter_map(|name| note_on_hidden_service(plan, name)),
         );
     }
     let warning = |note| Problem::warning("compose", note);
@@ -212,8 +215,8 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
 fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
-        notes.extend(note_on_ingress(plan, name).filter(|_| gets_ingress(plan, name)));
-        notes.extend(note_on_direct(plan, name));
+        notes.extend(note_on_ingress(plan, name).filter(|_| gains_ingress(plan, name)));
+        notes.extend(note_on_direct_label(plan, name));
         notes.extend(note_on_trusted_proxy(plan, name));
     }
     notes
@@ -223,7 +226,7 @@ fn note_on_trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
     differences::trusted_proxy_note(plan, name).filter(|_| plan.retained_container(name).is_none())
 }
 
-fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn note_on_hidden_service(plan: &Plan<'_>, name: &str) -> Option<String> {
     plan.project.services[name].is_hidden().then(|| {
         format!("{name} has the label SidecarDiscover=false, so other hosts cannot reach it.")
     })
@@ -258,7 +261,7 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
+fn gains_ingress(plan: &Plan<'_>, name: &str) -> bool {
     plan.has_ingress(name) && !plan.has_ingress_container(name)
 }
 
@@ -285,25 +288,27 @@ fn note_on_proxy_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-fn describe_drawback(drawback: &Drawback) -> String {
-    match drawback {
-        Drawback::WrongLink(host) => {
+fn describe_stale_settings(issue: &StaleSettingsIssue) -> String {
+    match issue {
+        StaleSettingsIssue::WrongLink(host) => {
             format!("the hostname {host} now refers to a different service")
         }
-        Drawback::NewAddress(callee) => format!("{callee} may get a new IP address"),
-        Drawback::NoLink(callee) => {
+        StaleSettingsIssue::NewAddress(callee) => format!("{callee} may get a new IP address"),
+        StaleSettingsIssue::NoLink(callee) => {
             format!("it would connect to the local {callee} directly instead of through sidecar")
         }
-        Drawback::Detour(callee) => {
+        StaleSettingsIssue::NeedlessStandIn(callee) => {
             format!(
                 "its connections to {callee} still go through sidecar despite the label \
                  SidecarDirect"
             )
         }
-        Drawback::Dependency(other) => {
+        StaleSettingsIssue::Dependency(other) => {
             format!("its dependency {other} changes, and Compose is older than 2.29.3")
         }
-        Drawback::UnknownPort(port) => format!("other hosts do not know its port {port} yet"),
+        StaleSettingsIssue::UnknownPort(port) => {
+            format!("other hosts do not know its port {port} yet")
+        }
     }
 }
 
@@ -311,16 +316,20 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     let recreated = plan
         .recreated
         .iter()
-        .filter_map(|(name, drawback)| note_on_recreation(plan, name, drawback.as_ref()));
+        .filter_map(|(name, issue)| note_on_recreation(plan, name, issue.as_ref()));
     let kept = plan
-        .drawbacks
+        .stale_settings_issues
         .iter()
-        .map(|(name, drawback)| Note::Info(note_on_drawback(name, drawback)));
+        .map(|(name, issue)| Note::Info(note_on_stale_settings(name, issue)));
     recreated.chain(kept).collect()
 }
 
-fn note_on_recreation(plan: &Plan<'_>, name: &str, drawback: Option<&Drawback>) -> Option<Note> {
-    let reason = drawback.map(describe_drawback);
+fn note_on_recreation(
+    plan: &Plan<'_>,
+    name: &str,
+    issue: Option<&StaleSettingsIssue>,
+) -> Option<Note> {
+    let reason = issue.map(describe_stale_settings);
     if changes_data_source(plan, name) {
         return Some(Note::Warning(format!(
             "Compose recreates {name} with a different volume or bind mount for its data. The \
@@ -339,9 +348,11 @@ fn note_on_recreation(plan: &Plan<'_>, name: &str, drawback: Option<&Drawback>) 
     )))
 }
 
-fn note_on_drawback(name: &str, drawback: &Drawback) -> String {
-    let remedy = match drawback {
-        Drawback::NewAddress(_) => "If it caches DNS results, as nginx does, restart it afterwards",
+fn note_on_stale_settings(name: &str, issue: &StaleSettingsIssue) -> String {
+    let remedy = match issue {
+        StaleSettingsIssue::NewAddress(_) => {
+            "If it caches DNS results, as nginx does, restart it afterwards"
+        }
         _ => {
             "To recreate it, change any of its settings, such as a label, and run this \
              command again"
@@ -349,7 +360,7 @@ fn note_on_drawback(name: &str, drawback: &Drawback) -> String {
     };
     format!(
         "{name} keeps its container, although {}. {remedy}.",
-        describe_drawback(drawback)
+        describe_stale_settings(issue)
     )
 }
 
@@ -358,7 +369,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
                 "Run {name} on a host that runs {}.",
-                plan.host_hint(name)
+                plan.suggested_host_text(name)
             ));
         }
         if plan.tools.contains(name) && plan.has_unshared_volume(name) {
@@ -389,7 +400,7 @@ fn notes_on_unshared_source_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> V
     let (services, mut notes) = (&plan.project.services, Vec::new());
     for name in users {
         for (other, owner) in services {
-            if let Some(mount) = owner.data_in_source_of(&services[*name])
+            if let Some(mount) = owner.data_mount_in_source_tree_of(&services[*name])
                 && !plan.local.contains(other.as_str())
                 && plan.is_active(other)
             {
@@ -433,14 +444,14 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     notes
 }
 
-fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
+fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     let service = &plan.project.services[name];
     let mut notes = Vec::new();
-    if plan.is_locked_job(name) {
+    if plan.is_job_needing_lock(name) {
         notes.push(format!(
             "{name} is a job: it runs on each host that needs it, one host at a time. If it waits \
              or does not start, see `{compose} logs {}`.",
-            plan.lock_name(name)
+            plan.lock_service_name(name)
         ));
     } else if plan.project.is_job(name) {
         let reason = match plan.cluster.is_guest {
@@ -452,7 +463,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
         ));
     }
     // The note on a new ingress comes from `recurring_notes`.
-    if !gets_ingress(plan, name) {
+    if !gains_ingress(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
     if let Some(label) = service.label("ServiceName") {
@@ -510,10 +521,10 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
 
 /// Explains the drawbacks of the label `SidecarDirect` when it first applies. It has none on a
 /// guest (a machine that uses the cluster without being a member).
-fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(
-            "With the label {DIRECT_LABEL}, containers connect only to the {name} on their own host. \
+            "With the label {CALLED_DIRECTLY_LABEL}, containers connect only to the {name} on their own host. \
              These connections fail while it is down or being replaced, and `sidecar top` does \
              not count them."
         )
@@ -563,7 +574,7 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
 /// Warns about variables or an image that the service's current container has and its successor
 /// would lose. Plain Compose may have taken them from a shell, so for its containers every change
 /// counts. Also covers a service that moves to another host.
-pub fn lost_values_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+pub fn lost_settings_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
     let mut lost = Vec::new();
     for (variable, value) in &service.environment {

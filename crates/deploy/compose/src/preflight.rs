@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use discovery::{
-    docker::project::{DIRECT_LABEL, INGRESS_LABEL},
+    docker::project::{CALLED_DIRECTLY_LABEL, INGRESS_LABEL},
     parse_bool,
 };
 use problem::{Error, Problem};
@@ -16,11 +16,11 @@ use crate::{
     data::{hazard_errors, hazards},
     plan::{Plan, links::external_links},
     project::LocalContainer,
-    rules::{CheckCode, CopyMode, FailedCheck, HostDataFacts, data},
+    rules::{CheckCode, DataCopyMode, FailedCheck, HostDataFacts, data},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
-const NO_SUBJECTS: [&str; 0] = [];
+const NO_CHECK_SUBJECTS: [&str; 0] = [];
 
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
 /// starts.
@@ -32,9 +32,9 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
     for name in plan.service_names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
         let copying = if is_moving {
-            CopyMode::Planned
+            DataCopyMode::Planned
         } else {
-            CopyMode::No
+            DataCopyMode::No
         };
         let facts = data_facts(plan, name, containers);
         failed_checks.extend(
@@ -60,7 +60,7 @@ pub(crate) fn data_facts<'a>(
         is_placed: plan.previous.services.contains(name),
         is_target: plan.local.contains(name),
         risks: Vec::from_iter(
-            hazards.map(|hazard| hazard_errors::hazard_to_check(plan, name, hazard)),
+            hazards.map(|hazard| hazard_errors::hazard_to_failed_check(plan, name, hazard)),
         ),
     }
 }
@@ -74,7 +74,7 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
                 "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
                  join` on the others",
             );
-        let check = FailedCheck::new(CheckCode::NoGossipKey, NO_SUBJECTS, problem);
+        let check = FailedCheck::new(CheckCode::NoGossipKey, NO_CHECK_SUBJECTS, problem);
         // A missing key is not an error during `sidecar up`, which gives the hosts a cluster key
         // before its first stage.
         return plan.stage.is_none().then_some(check);
@@ -85,7 +85,7 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
             .fix("try again in a few seconds");
-        FailedCheck::new(CheckCode::AgentNotReady, NO_SUBJECTS, problem)
+        FailedCheck::new(CheckCode::AgentNotReady, NO_CHECK_SUBJECTS, problem)
     })
 }
 
@@ -186,14 +186,14 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let mut shared = BTreeMap::<String, [BTreeSet<&str>; 2]>::new();
     for other in away {
         for name in &plan.local {
-            for thing in project.shared_resources(name, other) {
-                let [local, remote] = shared.entry(thing).or_default();
+            for shared_resource in project.shared_resources(name, other) {
+                let [local, remote] = shared.entry(shared_resource).or_default();
                 local.insert(name);
                 remote.insert(other);
             }
         }
     }
-    let check = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
+    let check = |(shared_resource, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
         // Sort, so that both hosts report the same text and `sidecar up` prints it once.
         let mut names = sides.map(format_list);
@@ -201,7 +201,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let [one, other] = names;
         // A `thing` in backquotes is a Compose key such as `network_mode`, not a mount, so the hint
         // about mounts does not apply.
-        let other_way = if thing.starts_with('`') {
+        let alternative_fix = if shared_resource.starts_with('`') {
             String::new()
         } else {
             let hint = plan.fix_wording().how_to_mark_all_disposable();
@@ -210,12 +210,13 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
                  {hint}"
             )
         };
-        let what = format!("{one} and {other} share {thing}, but would run on different hosts");
+        let what =
+            format!("{one} and {other} share {shared_resource}, but would run on different hosts");
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
-            .fix(format!("run them on the same host{other_way}"));
+            .fix(format!("run them on the same host{alternative_fix}"));
         FailedCheck::new(
             CheckCode::Separation,
-            [thing].into_iter().chain(lists),
+            [shared_resource].into_iter().chain(lists),
             problem,
         )
     };
@@ -225,7 +226,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
 /// Fails if `SidecarIngress` or `SidecarDirect` has an invalid value or cannot take effect.
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
-        for label in [INGRESS_LABEL, DIRECT_LABEL] {
+        for label in [INGRESS_LABEL, CALLED_DIRECTLY_LABEL] {
             if let Some(cause) = label_error(plan, name, label) {
                 let what =
                     format!("cannot apply the label {label} of {name}, so nothing was changed");
@@ -245,7 +246,7 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
     let value = value.filter(|value| !value.is_empty())?;
     match parse_bool(value) {
         None => Some(format!("expected true or false, got {value:?}")),
-        Some(true) if label == INGRESS_LABEL && plan.publishes_for_cluster(name) => {
+        Some(true) if label == INGRESS_LABEL && plan.publishes_ports_on_member(name) => {
             plan.ingress_blocker(name)
         }
         Some(_) => None,

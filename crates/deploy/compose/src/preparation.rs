@@ -27,8 +27,8 @@ use crate::{
     files::{Manifest, ProjectDirectory},
     options::DeployOptions,
     override_file::{
-        self, addresses::StandInAddresses, recreation::plan_recreations, renewal::renew_stand_ins,
-        unmanaged,
+        self, addresses::StandInAddresses, recreation::plan_recreations,
+        renewal::mark_stand_ins_for_recreation, unmanaged,
     },
     plan::{ClusterFacts, Placement, Plan},
     preflight,
@@ -100,7 +100,7 @@ impl ProjectSource {
         let here = ProjectDirectory::find_enclosing(Path::new("."), None)?;
         if let Some(here) = &here {
             invocation
-                .answers
+                .compose_cache
                 .borrow_mut()
                 .add_stored(&here.record.compose_answers);
         }
@@ -130,8 +130,13 @@ impl ProjectSource {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
         let env_files = or_uploaded(&invocation.env_files, &uploaded.env_files);
-        let mut compose =
-            Compose::find(name, &env_files, &environment, invocation.answers.clone()).await?;
+        let mut compose = Compose::find(
+            name,
+            &env_files,
+            &environment,
+            invocation.compose_cache.clone(),
+        )
+        .await?;
         compose.inputs = invocation.stage().map(|_| config_fingerprints(uploaded));
         let variables = compose
             .query_variables(Path::new("."), &Variables::FILE_SELECTOR_VARIABLES)
@@ -194,8 +199,8 @@ impl ProjectSource {
             docker: self.docker.clone(),
             compose: self
                 .compose
-                .command_with_files(&self.files.user_files_with(file)),
-            sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
+                .command_with_files(&self.files.user_files_followed_by(file)),
+            upload_directory: self.sent.as_ref().map(|sent| sent.root.clone()),
             override_file: self.target.path.clone(),
             hashes_dependencies: self.compose.hashes_dependencies,
         }
@@ -204,7 +209,7 @@ impl ProjectSource {
     /// The Compose command prefix that reads the override file, for hints to the user.
     pub fn command_line(&self) -> String {
         let flagged = if self.files.needs_file_flag(&self.target) {
-            self.files.user_files_with(&self.target.path)
+            self.files.user_files_followed_by(&self.target.path)
         } else {
             Vec::new()
         };
@@ -311,27 +316,31 @@ impl PlanInputs {
 
     /// Gives each service its role. Fails if that would lose or split data.
     pub fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
-        let (mut plan, mut review) = self.plan_and_check(invocation)?;
+        let (mut plan, mut report) = self.plan_and_check(invocation)?;
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
             // `sidecar up` has already checked the final placement and printed the warnings.
             // Between two stages, services that share files may be on different hosts for a while,
             // so drop a failed `Separation` check. Keep it only if the user has overridden it, so
             // that the override is recorded.
-            review.failed_checks.retain(|FailedCheck { id, .. }| {
+            report.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != CheckCode::Separation
                     || options.force
                     || plan.previous.has_overridden(id)
             });
-            enforce_checks(&mut plan, review.failed_checks, options, console)?;
+            enforce_checks(&mut plan, report.failed_checks, options, console)?;
         } else {
             console.warn(plan.previous.changed_files_warning(&plan.placement.files));
-            console.warn(review.warnings);
-            enforce_checks(&mut plan, review.failed_checks, options, console)?;
-            console.warn(find_warnings(&plan).into_iter().map(|doubt| doubt.problem));
+            console.warn(report.warnings);
+            enforce_checks(&mut plan, report.failed_checks, options, console)?;
+            console.warn(
+                find_warnings(&plan)
+                    .into_iter()
+                    .map(|warning| warning.problem),
+            );
         }
         record_mounts(&mut plan);
-        renew_stand_ins(&mut plan, invocation.options.renew_stand_ins);
+        mark_stand_ins_for_recreation(&mut plan, invocation.options.renew_stand_ins);
         Ok(plan)
     }
 
@@ -360,7 +369,7 @@ impl PlanInputs {
         plan.placement.sets_name = self.source.sent.is_some();
         plan.placement.files = files.file_names();
         plan.placement.http.clone_from(&self.http);
-        if !invocation.clears_http() {
+        if !invocation.clears_http_services() {
             plan.inherit_proxy_modes();
         }
         plan.placement.profiles = Some(self.profiles.clone());
@@ -379,27 +388,27 @@ impl PlanInputs {
             unmanaged::is_stray_container(&plan, container)
         });
         let mut warnings: Vec<_> = strays
-            .map(|stray| unmanaged::stray_warning(&plan, &stray))
+            .map(|stray| unmanaged::stray_container_warning(&plan, &stray))
             .collect();
         planned.retain(|container| {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
         warnings.extend(unmanaged::similar_project_warnings(&plan));
         let failed_checks = preflight::failed_checks(&plan, &planned);
-        let review = PreflightReport {
+        let report = PreflightReport {
             failed_checks,
             warnings,
         };
-        Ok((plan, review))
+        Ok((plan, report))
     }
 
     /// Decides which containers keep their settings, and writes the file under a temporary name.
-    pub async fn draft_override_file(
+    pub async fn write_draft_override_file(
         &self,
         plan: &mut Plan<'_>,
     ) -> Result<(DraftFile, Project), Error> {
         let kept = override_file::render(plan, &self.directory);
-        let checked = self.validated_draft(&kept).await?;
+        let checked = self.write_and_validate_draft(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.config_hashes(&checked.1).await;
             plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
@@ -412,11 +421,11 @@ impl PlanInputs {
         }
         // Delete the first draft file now, because the second one is written to the same path.
         drop(checked);
-        self.validated_draft(&text).await
+        self.write_and_validate_draft(&text).await
     }
 
     /// Writes the override file under a temporary name, and validates it with Compose.
-    async fn validated_draft(&self, text: &str) -> Result<(DraftFile, Project), Error> {
+    async fn write_and_validate_draft(&self, text: &str) -> Result<(DraftFile, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
         let draft = source.target.write_draft(text, files)?;
         let validated = source
@@ -429,7 +438,7 @@ impl PlanInputs {
     /// Whether this plan is already in effect, so that [`PlanInputs::commit`] would change nothing.
     /// `plan` comes from the preflight checks, and `installed` is the text of the current override
     /// file.
-    pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
+    pub fn is_plan_already_applied(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts(&mut plan);
         // Ignore the fields that depend on where the Compose files are, since the preflight checks
         // read them from a scratch directory.
@@ -466,10 +475,10 @@ impl PlanInputs {
             moved.push(agent.choose_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.mark_copies_in_use(&plan.placement.services)?;
+            sent.mark_data_copies_in_use(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
-        for (container, policy) in plan.resumed_containers() {
+        for (container, policy) in plan.restart_policies_to_restore() {
             let restored = self
                 .source
                 .docker

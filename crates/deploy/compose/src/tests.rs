@@ -14,7 +14,7 @@ mod unmanaged;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::{Instance, ProjectPart};
+use api_types::{Instance, InstanceProject};
 use serde_json::{Value, json};
 
 use crate::{
@@ -66,7 +66,7 @@ fn database(status: &str, services: &[&str]) -> Instance {
         name: "shop/db".into(),
         hostname: "there".into(),
         status: status.into(),
-        project: Some(ProjectPart {
+        project: Some(InstanceProject {
             name: "shop".into(),
             services,
             data: true,
@@ -313,7 +313,7 @@ fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity
     );
     assert_eq!(one_dead.id, both_dead.id);
     assert_eq!(
-        both_dead.id.legacy_sentence().unwrap(),
+        both_dead.id.legacy_override_text().unwrap(),
         "shop/db already runs on old, there"
     );
 }
@@ -570,7 +570,7 @@ fn override_files_of_released_versions_are_read_and_written() {
             Placement::from_override_file(&recorded).unwrap(),
             cluster(&[]),
         );
-        cluster.has_locks = !previous.is_from_0_4_0();
+        cluster.has_locks = !previous.is_from_version_0_4_0();
         let containers = recreation::containers_of(&recorded);
         let mut plan = Plan::new(
             &project,
@@ -592,7 +592,11 @@ fn override_files_of_released_versions_are_read_and_written() {
             let placement = file.split_once("# sidecar-compose-1: ").unwrap().1;
             serde_json::from_str(placement.lines().next().unwrap()).unwrap()
         };
-        let lost = sys::release_fixtures::lost_paths(&head(&recorded), &head(&ours), Value::eq);
+        let lost = sys::release_fixtures::missing_or_changed_json_paths(
+            &head(&recorded),
+            &head(&ours),
+            Value::eq,
+        );
         assert_eq!(lost, [""; 0], "{release}");
     }
 }

@@ -12,7 +12,7 @@ use docker::LastRun;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use api_types::Behaviour;
+use api_types::PreDeployBehaviour;
 
 /// Longest time that a container is assumed to need for starting up. An exit after a longer run is
 /// not a failed start.
@@ -21,7 +21,7 @@ const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
 /// plus this margin.
 const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
 /// Shortest run in which a service with a port is considered to have served its clients.
-const SERVING_TIME_MIN: Duration = Duration::from_secs(5);
+const USEFUL_UPTIME_MIN: Duration = Duration::from_secs(5);
 /// A run is unusually short only if the earlier run was this many times longer. The margin is wide
 /// because batch durations vary.
 const SHORT_UPTIME_WARNING_RATIO: u32 = 4;
@@ -32,7 +32,7 @@ const SHORT_UPTIME_WARNING_RATIO: u32 = 4;
 pub struct Baseline {
     /// How the service behaved: `absent`, `steady`, `failing`, or `recycling` (it regularly exits
     /// with code 0 and is restarted). Empty if unknown.
-    pub behaviour: Behaviour,
+    pub behaviour: PreDeployBehaviour,
     /// For a `recycling` service, how many seconds it ran before exiting.
     pub run_seconds: u64,
     /// Whether the deploy replaces the service's containers.
@@ -52,7 +52,7 @@ impl Baseline {
     /// Classifies a container's exit against this baseline. The initial watch of a new container,
     /// the later checks and `status` all use this rule.
     pub fn classify_exit(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
-        if run.exit_code.is_none() && self.behaviour == Behaviour::Recycling {
+        if run.exit_code.is_none() && self.behaviour == PreDeployBehaviour::Recycling {
             return ExitVerdict::Expected;
         }
         if !run.did_work_and_succeeded() {
@@ -61,42 +61,48 @@ impl Baseline {
         // The duration is unknown only if Docker has discarded the start event. That takes a while,
         // so assume a long run.
         let ran_for = run.duration.unwrap_or(BOOT_TIME_MAX);
-        let barely_served = has_port && ran_for < SERVING_TIME_MIN;
+        let barely_served = has_port && ran_for < USEFUL_UPTIME_MIN;
         let is_usual = ran_for * SHORT_UPTIME_WARNING_RATIO >= self.run_time();
         match self.behaviour {
-            Behaviour::Steady if has_port && self.is_replaced => ExitVerdict::Crash,
+            PreDeployBehaviour::Steady if has_port && self.is_replaced => ExitVerdict::Crash,
             _ if ran_for > BOOT_TIME_MAX => ExitVerdict::Expected,
-            Behaviour::Recycling if is_usual && !barely_served => ExitVerdict::Expected,
-            Behaviour::Recycling if !is_usual && barely_served && self.is_replaced => {
+            PreDeployBehaviour::Recycling if is_usual && !barely_served => ExitVerdict::Expected,
+            PreDeployBehaviour::Recycling if !is_usual && barely_served && self.is_replaced => {
                 ExitVerdict::Crash
             }
-            Behaviour::Steady | Behaviour::Recycling => ExitVerdict::Suspicious,
+            PreDeployBehaviour::Steady | PreDeployBehaviour::Recycling => ExitVerdict::Suspicious,
             _ if barely_served => ExitVerdict::Crash,
-            Behaviour::Absent | Behaviour::Other(_) if !has_port => ExitVerdict::Expected,
+            PreDeployBehaviour::Absent | PreDeployBehaviour::Other(_) if !has_port => {
+                ExitVerdict::Expected
+            }
             _ => ExitVerdict::Suspicious,
         }
     }
 
     pub fn was_failing(&self) -> bool {
-        self.behaviour == Behaviour::Failing
+        self.behaviour == PreDeployBehaviour::Failing
     }
 
     /// Whether the deploy replaces containers that worked, so that a crash of the new ones is a
     /// regression.
-    pub fn replaces_working(&self) -> bool {
-        self.is_replaced && matches!(self.behaviour, Behaviour::Steady | Behaviour::Recycling)
+    pub fn replaces_working_containers(&self) -> bool {
+        self.is_replaced
+            && matches!(
+                self.behaviour,
+                PreDeployBehaviour::Steady | PreDeployBehaviour::Recycling
+            )
     }
 
     /// Derives a new baseline from a container that is not failing. `self` is the baseline of the
     /// previous deploy.
-    pub(super) fn next_from_container(&self, container: &DeployedContainer) -> Self {
+    pub(super) fn updated_from_container(&self, container: &DeployedContainer) -> Self {
         let recycling = |run_time: Duration| Self {
-            behaviour: Behaviour::Recycling,
+            behaviour: PreDeployBehaviour::Recycling,
             run_seconds: run_time.as_secs(),
             is_replaced: false,
         };
         match container.restart {
-            _ if container.is_stopped() => Behaviour::Absent.into(),
+            _ if container.is_stopped() => PreDeployBehaviour::Absent.into(),
             // Ignore the uptime, which includes Docker's restart backoff.
             Some(restart) if container.state == RunState::Restarting => {
                 recycling(restart.ran_for())
@@ -107,12 +113,12 @@ impl Baseline {
                 recycling(restart.ran_for().max(container.uptime))
             }
             // The container has not yet run long enough to reach its usual exit.
-            None if self.behaviour == Behaviour::Recycling
-                && !has_outlasted(container.uptime, self.run_time()) =>
+            None if self.behaviour == PreDeployBehaviour::Recycling
+                && !has_outlasted_earlier_run(container.uptime, self.run_time()) =>
             {
                 recycling(self.run_time())
             }
-            _ => Behaviour::Steady.into(),
+            _ => PreDeployBehaviour::Steady.into(),
         }
     }
 
@@ -121,8 +127,8 @@ impl Baseline {
     }
 }
 
-impl From<Behaviour> for Baseline {
-    fn from(behaviour: Behaviour) -> Self {
+impl From<PreDeployBehaviour> for Baseline {
+    fn from(behaviour: PreDeployBehaviour) -> Self {
         Self {
             behaviour,
             ..Self::default()
@@ -136,10 +142,10 @@ pub(super) fn is_in_restart_loop(container: &DeployedContainer) -> bool {
     container.state == RunState::Restarting
         || container.restart.is_some_and(|restart| {
             restart.ran_for() <= BOOT_TIME_MAX
-                && !has_outlasted(container.uptime, restart.ran_for())
+                && !has_outlasted_earlier_run(container.uptime, restart.ran_for())
         })
 }
 
-fn has_outlasted(uptime: Duration, earlier_run: Duration) -> bool {
+fn has_outlasted_earlier_run(uptime: Duration, earlier_run: Duration) -> bool {
     uptime > earlier_run * 5 / 4 + RUN_TIME_MARGIN
 }

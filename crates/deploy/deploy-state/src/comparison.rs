@@ -1,12 +1,12 @@
 //! Compares the desired state of a deploy with the actual containers.
 
 use catalog::Status;
-use discovery::{describe_exit, describe_run};
+use discovery::{describe_exit, describe_last_exit};
 
 use super::{
     baseline::{ExitVerdict, is_in_restart_loop},
     containers::{DeployedContainer, RestartInfo, RunState},
-    record::{DeployRecord, DesiredService, containers_of_service},
+    record::{DeployRecord, ServiceDeployRecord, containers_of_service},
     types::{CallCount, ContainerStatus, Difference, ServiceStatus},
 };
 use api_types::{DeployProgress, DifferenceKind};
@@ -19,7 +19,7 @@ impl DeployRecord {
         containers: &[DeployedContainer],
         is_deploying: bool,
     ) -> Vec<ServiceStatus> {
-        let status = |(name, service): (&String, &DesiredService)| {
+        let status = |(name, service): (&String, &ServiceDeployRecord)| {
             let own = containers_of_service(containers, name);
             let describe = |container: &&DeployedContainer| ContainerStatus {
                 id: container.id.clone(),
@@ -53,7 +53,7 @@ impl DeployRecord {
     }
 }
 
-impl DesiredService {
+impl ServiceDeployRecord {
     fn difference(
         &self,
         containers: &[&DeployedContainer],
@@ -180,7 +180,7 @@ fn container_difference(
 
 fn restart_loop_difference(container: &DeployedContainer) -> Difference {
     let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
-    let exit = describe_run(&last_run);
+    let exit = describe_last_exit(&last_run);
     let seconds = restart.ran_for().as_secs_f64();
     let fault = format!("{exit} after {seconds:.1} s and was restarted");
     container_difference(container, DifferenceKind::Restarting, &fault)

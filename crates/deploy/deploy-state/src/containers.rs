@@ -98,7 +98,7 @@ pub async fn list_deployed_containers(
     client: &DockerClient,
     projects: &[&str],
     history: HistoryDepth,
-    remembered: &(dyn Fn(&str) -> Option<LastRun> + Sync),
+    cached_last_run: &(dyn Fn(&str) -> Option<LastRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
     for container in client.list_labelled(compose::PROJECT_LABEL).await? {
@@ -119,7 +119,7 @@ pub async fn list_deployed_containers(
                 label(compose::SERVICE_LABEL)
             },
             image: short_id(image.trim_start_matches("sha256:")).to_owned(),
-            is_restored: container.label(project::SNAPSHOT_LABEL).is_some(),
+            is_restored: container.label(project::ROLLBACK_SNAPSHOT_LABEL).is_some(),
             state: run_state(&container),
             ..DeployedContainer::default()
         };
@@ -139,7 +139,7 @@ pub async fn list_deployed_containers(
                 let now = Timestamp::from(SystemTime::now());
                 deployed.uptime = now.since(parse_timestamp(&described.state.started_at));
                 deployed.restart =
-                    restart_info(client, &described, remembered(&container.id)).await;
+                    restart_info(client, &described, cached_last_run(&container.id)).await;
             }
         }
         found.push(deployed);
@@ -190,13 +190,13 @@ fn run_state(container: &Container) -> RunState {
 async fn restart_info(
     client: &DockerClient,
     container: &ContainerInspect,
-    remembered: Option<LastRun>,
+    cached_last_run: Option<LastRun>,
 ) -> Option<RestartInfo> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
     // Prefer Docker's events, since the `remembered` run may be out of date.
     let mut last_run = client.last_run(&container.id).await;
     if last_run.duration.is_none() {
-        last_run = remembered.unwrap_or(last_run);
+        last_run = cached_last_run.unwrap_or(last_run);
     }
     if container.state.status == ContainerState::Restarting {
         last_run.exit_code = Some(container.state.exit_code);

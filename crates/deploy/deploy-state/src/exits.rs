@@ -49,7 +49,7 @@ impl ExitTracker {
     ) -> Result<Infallible, EngineError> {
         client.negotiate_api_version().await?;
         let mut events = client
-            .run_events_of_labelled(project::SERVICE_NAME_LABEL, *since)
+            .watch_run_events_by_label(project::SERVICE_NAME_LABEL, *since)
             .await?;
         loop {
             let event = events.next().await?;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     baseline::Baseline,
-    types::{DeployEvent, DeployGoal, ProjectHosts, ProjectRevision, ServiceGoal},
+    types::{DeployEvent, DesiredDeployState, DesiredServiceState, ProjectHosts, ProjectRevision},
 };
-use api_types::{Behaviour, DeployProgress};
+use api_types::{DeployProgress, PreDeployBehaviour};
 
 /// An entry of `deploys.json`. Version 0.6.0 knows only the first four keys, which describe the
 /// last finished deploy.
@@ -35,13 +35,13 @@ pub struct DeployRecord {
     #[serde(default)]
     pub had_containers: bool,
     #[serde(default)]
-    pub(super) services: BTreeMap<String, DesiredService>,
+    pub(super) services: BTreeMap<String, ServiceDeployRecord>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct DesiredService {
-    pub(super) goal: ServiceGoal,
+pub(super) struct ServiceDeployRecord {
+    pub(super) goal: DesiredServiceState,
     pub(super) revision: ProjectRevision,
     /// The revision of the outdated containers.
     previous: ProjectRevision,
@@ -64,7 +64,7 @@ pub(super) struct DesiredService {
     pub(super) error_limit: Option<f64>,
 }
 
-impl DesiredService {
+impl ServiceDeployRecord {
     pub(super) fn is_outdated(&self, container: &DeployedContainer) -> bool {
         let outdated = &self.goal.outdated;
         self.goal.replicas == 0
@@ -89,26 +89,28 @@ impl DesiredService {
     /// Returns the baseline for the next deploy, which has the given `goal` and `revision`.
     fn next_baseline(
         &self,
-        goal: &ServiceGoal,
+        desired: &DesiredServiceState,
         revision: &ProjectRevision,
         containers: &[&DeployedContainer],
     ) -> Baseline {
-        let is_replaced = !goal.outdated.is_empty();
+        let is_replaced = !desired.outdated.is_empty();
         // Retrying a failed deploy must not make that failure the baseline.
         if self.is_unproven && !is_replaced && !revision.differs_from(&self.revision) {
             return self.baseline.clone();
         }
         let mut containers = containers.to_vec();
         containers.sort_by_key(|container| container.is_stopped());
-        containers.truncate(goal.replicas);
+        containers.truncate(desired.replicas);
         let observed = match containers.first() {
-            _ if containers.iter().any(|own| self.is_failing(own)) => Behaviour::Failing.into(),
+            _ if containers.iter().any(|own| self.is_failing(own)) => {
+                PreDeployBehaviour::Failing.into()
+            }
             Some(first) => {
                 let restarted = containers.iter().find(|own| own.restart.is_some());
                 self.baseline
-                    .next_from_container(restarted.unwrap_or(first))
+                    .updated_from_container(restarted.unwrap_or(first))
             }
-            None => Behaviour::Absent.into(),
+            None => PreDeployBehaviour::Absent.into(),
         };
         Baseline {
             is_replaced,
@@ -157,8 +159,8 @@ impl DeployRecord {
     /// Updates the record with a deploy event. `containers` are the project's current containers.
     pub fn apply(&mut self, event: DeployEvent, containers: &[DeployedContainer], now: Timestamp) {
         match event {
-            DeployEvent::Began(goal) => {
-                self.begin(goal, containers);
+            DeployEvent::Began(desired) => {
+                self.begin(desired, containers);
                 self.at = now;
             }
             DeployEvent::Passed {
@@ -216,27 +218,27 @@ impl DeployRecord {
         service.is_some_and(|service| !std::mem::replace(&mut service.has_finished, true))
     }
 
-    fn begin(&mut self, goal: DeployGoal, containers: &[DeployedContainer]) {
-        if let Some(revision) = goal.revision {
+    fn begin(&mut self, desired: DesiredDeployState, containers: &[DeployedContainer]) {
+        if let Some(revision) = desired.revision {
             self.revision = revision;
         }
         if let Some(current) = &mut self.current_hosts {
-            current.extend(goal.hosts.iter().cloned());
+            current.extend(desired.hosts.iter().cloned());
         }
-        self.hosts = goal.hosts;
+        self.hosts = desired.hosts;
         self.had_containers = false;
         self.services
-            .retain(|name, _| goal.is_partial || goal.services.contains_key(name));
+            .retain(|name, _| desired.is_partial || desired.services.contains_key(name));
         for service in self.services.values_mut() {
             service.progress = DeployProgress::Excluded;
         }
-        let unknown = DesiredService::default();
-        for (name, goal) in goal.services {
+        let unknown = ServiceDeployRecord::default();
+        for (name, desired) in desired.services {
             let earlier = self.services.get(&name).unwrap_or(&unknown);
             let own = containers_of_service(containers, &name);
-            let outdated = own.iter().filter(|own| goal.outdated.contains(&own.id));
+            let outdated = own.iter().filter(|own| desired.outdated.contains(&own.id));
             let old = outdated.min_by_key(|old| old.is_stopped());
-            let mut service = DesiredService {
+            let mut service = ServiceDeployRecord {
                 revision: self.revision.clone(),
                 previous: old.map(|old| self.revision_of(old)).unwrap_or_default(),
                 existing: own.iter().map(|own| own.id.clone()).collect(),
@@ -244,10 +246,10 @@ impl DeployRecord {
                 was_serving: own.iter().any(|own| {
                     own.state == RunState::Running && own.instance != Some(Status::Unhealthy)
                 }),
-                baseline: earlier.next_baseline(&goal, &self.revision, &own),
+                baseline: earlier.next_baseline(&desired, &self.revision, &own),
                 is_unproven: true,
-                goal,
-                ..DesiredService::default()
+                goal: desired,
+                ..ServiceDeployRecord::default()
             };
             if !service.goal.has_work {
                 service.mark_passed(&own);

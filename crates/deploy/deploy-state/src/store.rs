@@ -31,7 +31,7 @@ const DEPLOYS_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 16 << 20,
     kind: RetentionPolicy::MustBeFresh,
-    loss_effect: "the revision and the services of each project are unknown until its next deploy",
+    consequence_if_lost: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
 const PROJECTS_MAX: usize = 128;
@@ -42,7 +42,7 @@ pub const DOCKER_TIMEOUT_DURING_DEPLOY: Duration = Duration::from_secs(10);
 
 /// Content of `deploys.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Records {
+struct DeploysFile {
     /// One record per project, newest first.
     deploys: Vec<DeployRecord>,
 }
@@ -53,7 +53,7 @@ pub struct DeployStore {
     views_rx: watch::Receiver<Arc<View>>,
     docker: Option<DockerClient>,
     directory: StateDirectory,
-    records: Mutex<Records>,
+    records: Mutex<DeploysFile>,
     /// Signals each change of the records.
     changed: Notify,
     exits: ExitTracker,
@@ -142,19 +142,22 @@ impl DeployStore {
     }
 
     /// Compares the desired state of one project, or of all projects, with their containers.
-    pub async fn compare(
+    pub async fn compare_with_containers(
         &self,
         project: Option<&str>,
-        within: Duration,
+        time_limit: Duration,
     ) -> Option<Vec<ServiceStatus>> {
         let mut records = self.records().await;
         records.retain(|record| {
             record.has_services() && project.is_none_or(|name| name == record.project)
         });
         match self.docker.clone().filter(|_| !records.is_empty()) {
-            Some(client) => timeout(within, Box::pin(self.compare_records(&client, &records)))
-                .await
-                .ok()?,
+            Some(client) => timeout(
+                time_limit,
+                Box::pin(self.compare_records(&client, &records)),
+            )
+            .await
+            .ok()?,
             None => Some(Vec::new()),
         }
     }
@@ -192,10 +195,8 @@ impl DeployStore {
     pub async fn running_images(&self) -> Option<Vec<ServiceImage>> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
-        let has_project = own.is_some_and(|own| {
-            own.live_records()
-                .any(|record| record.traits.is_in_project())
-        });
+        let has_project =
+            own.is_some_and(|own| own.live_records().any(|record| record.tags.is_in_project()));
         match self.docker.clone().filter(|_| has_project) {
             Some(client) => timeout(DOCKER_TIMEOUT, Box::pin(images::running_images(&client)))
                 .await
@@ -245,7 +246,7 @@ impl DeployStore {
 
 #[cfg(target_os = "linux")]
 fn is_deploying(project: &str) -> bool {
-    net::linux::project_lock::has_rollout(project)
+    net::linux::project_lock::is_rollout_in_progress(project)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -259,8 +260,8 @@ mod tests {
 
     #[test]
     fn files_of_releases_open_whole() {
-        sys::release_fixtures::assert_state_survives(DEPLOYS_FILE, |directory| {
-            let records: Records = directory.load_json(DEPLOYS_FILE).unwrap();
+        sys::release_fixtures::assert_state_round_trips(DEPLOYS_FILE, |directory| {
+            let records: DeploysFile = directory.load_json(DEPLOYS_FILE).unwrap();
             DEPLOYS_FILE.encode(&records)
         });
     }

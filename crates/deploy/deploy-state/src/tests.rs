@@ -5,7 +5,7 @@ use catalog::{Status, Timestamp};
 use docker::LastRun;
 
 use super::*;
-use api_types::Behaviour;
+use api_types::PreDeployBehaviour;
 
 fn container(id: &str, state: RunState) -> DeployedContainer {
     DeployedContainer {
@@ -19,7 +19,7 @@ fn container(id: &str, state: RunState) -> DeployedContainer {
 }
 
 fn began(commit: &str, outdated: &[&str]) -> DeployEvent {
-    let goal = ServiceGoal {
+    let goal = DesiredServiceState {
         qualified: "shop/worker".into(),
         replicas: 1,
         is_worker: true,
@@ -27,13 +27,13 @@ fn began(commit: &str, outdated: &[&str]) -> DeployEvent {
         has_work: true,
         outdated: outdated.iter().map(ToString::to_string).collect(),
     };
-    DeployEvent::Began(DeployGoal {
+    DeployEvent::Began(DesiredDeployState {
         revision: Some(ProjectRevision {
             commit: Some(commit.into()),
             checksum: None,
         }),
         services: [("worker".into(), goal)].into(),
-        ..DeployGoal::default()
+        ..DesiredDeployState::default()
     })
 }
 
@@ -141,8 +141,8 @@ fn lack_of_memory_is_named() {
 
 #[test]
 fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
-    use Behaviour::{Absent, Failing, Recycling, Steady};
     use ExitVerdict::{Crash, Expected, Suspicious};
+    use PreDeployBehaviour::{Absent, Failing, Recycling, Steady};
     // The verdicts are those for a replaced server, an unchanged server, and a replaced service
     // without a port.
     for (behaviour, run_seconds, seconds, verdicts) in [
@@ -190,7 +190,7 @@ fn behaviour_before(
     record: &mut DeployRecord,
     event: DeployEvent,
     container: DeployedContainer,
-) -> Behaviour {
+) -> PreDeployBehaviour {
     let containers = [container];
     record.apply(event, &containers, Timestamp::EPOCH);
     let status = record.compare("n1", &containers, true).remove(0);
@@ -201,14 +201,20 @@ fn behaviour_before(
 fn deploy_notes_how_the_service_runs() {
     let stopped = |code| container("a", RunState::Stopped(Some(code)));
     for (container, expected) in [
-        (container("a", RunState::Running), Behaviour::Steady),
-        (restarted(1, 8, 600), Behaviour::Steady),
-        (restarted(0, 28, 4), Behaviour::Recycling),
-        (restarted(0, 3600, 600), Behaviour::Recycling),
-        (restarted(1, 8, 4), Behaviour::Failing),
-        (container("a", RunState::Unhealthy), Behaviour::Failing),
-        (stopped(1), Behaviour::Failing),
-        (stopped(143), Behaviour::Absent),
+        (
+            container("a", RunState::Running),
+            PreDeployBehaviour::Steady,
+        ),
+        (restarted(1, 8, 600), PreDeployBehaviour::Steady),
+        (restarted(0, 28, 4), PreDeployBehaviour::Recycling),
+        (restarted(0, 3600, 600), PreDeployBehaviour::Recycling),
+        (restarted(1, 8, 4), PreDeployBehaviour::Failing),
+        (
+            container("a", RunState::Unhealthy),
+            PreDeployBehaviour::Failing,
+        ),
+        (stopped(1), PreDeployBehaviour::Failing),
+        (stopped(143), PreDeployBehaviour::Absent),
     ] {
         let mut record = deployed();
         record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
@@ -222,7 +228,10 @@ fn repeated_deploy_does_not_count_its_own_failure_as_an_earlier_one() {
     let mut record = deployed();
     let steady = container("old", RunState::Running);
     behaviour_before(&mut record, began("two", &["old"]), steady);
-    for (commit, expected) in [("two", Behaviour::Steady), ("three", Behaviour::Failing)] {
+    for (commit, expected) in [
+        ("two", PreDeployBehaviour::Steady),
+        ("three", PreDeployBehaviour::Failing),
+    ] {
         let behaviour = behaviour_before(&mut record, began(commit, &[]), restarted(1, 8, 4));
         assert_eq!(behaviour, expected);
     }
@@ -252,7 +261,10 @@ fn new_exits_with_zero_cause_a_warning_until_a_steady_run_or_the_next_deploy() {
 fn recycling_service_is_remembered_until_a_container_outlasts_its_runs() {
     let mut record = deployed();
     behaviour_before(&mut record, began("two", &["a"]), restarted(0, 28, 4));
-    for (uptime, expected) in [(10, Behaviour::Recycling), (60, Behaviour::Steady)] {
+    for (uptime, expected) in [
+        (10, PreDeployBehaviour::Recycling),
+        (60, PreDeployBehaviour::Steady),
+    ] {
         let fresh = DeployedContainer {
             uptime: Duration::from_secs(uptime),
             ..container("b", RunState::Running)

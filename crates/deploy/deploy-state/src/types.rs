@@ -63,7 +63,7 @@ impl fmt::Display for ProjectRevision {
 #[serde(rename_all = "lowercase")]
 pub enum DeployEvent {
     /// The deploy has begun, with this desired state. No container has changed yet.
-    Began(DeployGoal),
+    Began(DesiredDeployState),
     /// These services run the new revision, and have passed their checks.
     Passed {
         services: Vec<String>,
@@ -90,7 +90,8 @@ pub enum DeployEvent {
 /// What a host should run after a deploy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct DeployGoal {
+#[schemars(rename = "DeployGoal")]
+pub struct DesiredDeployState {
     /// The revision to deploy; null if the files of the previous deploy are used again.
     pub revision: Option<ProjectRevision>,
     /// The names of the cluster members that take part in the deploy.
@@ -99,13 +100,14 @@ pub struct DeployGoal {
     /// state.
     pub is_partial: bool,
     /// The desired state of each service except jobs, by its name in the Compose file.
-    pub services: BTreeMap<String, ServiceGoal>,
+    pub services: BTreeMap<String, DesiredServiceState>,
 }
 
 /// What a host should run of one service.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct ServiceGoal {
+#[schemars(rename = "ServiceGoal")]
+pub struct DesiredServiceState {
     /// The service's name in the cluster.
     pub qualified: String,
     /// The number of containers to run; 0 for a service that leaves the host.

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Returns an error if the user's shell selects another project than the checkout does.
-pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
+pub fn shell_project_name_error(checkout: &Checkout) -> Option<Problem> {
     let value = std::env::var(PROJECT_NAME_VARIABLE).ok()?;
     let project = &checkout.references.name;
     (!value.is_empty() && normalize_project_name(&value) != *project).then(|| {
@@ -36,7 +36,7 @@ pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
 
 /// Returns an error if `sidecar down` has found an unrelated project with the same name, as happens
 /// with directories called `app`.
-pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Problem> {
+pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Problem> {
     let Checkout {
         settings,
         references,
@@ -86,7 +86,11 @@ pub fn conflict_with_hosts(checkout: &Checkout, hosts: &[Host]) -> Option<Proble
 /// Returns a warning if `docker compose` without `-p` acts on another project in a host's project
 /// directory. Our override file names the project, but Compose may not read it, and `.env` takes
 /// precedence.
-pub fn conflict_on_host(root: &Path, manifest: &Manifest, reads_override: bool) -> Option<Problem> {
+pub fn host_project_name_warning(
+    root: &Path,
+    manifest: &Manifest,
+    reads_override: bool,
+) -> Option<Problem> {
     let find = |files: &[String]| {
         let mut settings = Settings::default();
         settings.files = files.to_vec();
@@ -126,7 +130,7 @@ mod tests {
                 project: project.into(),
                 ..Manifest::default()
             };
-            conflict_on_host(root.path(), &manifest, reads_override).is_some()
+            host_project_name_warning(root.path(), &manifest, reads_override).is_some()
         };
         fs::write(root.path().join("compose.yaml"), "name: shop").unwrap();
         assert!(warns("staging", false));

@@ -9,12 +9,12 @@ use problem::Error;
 use serde_json::Value;
 use sys::{
     json,
-    release_fixtures::{self, assert_messages_survive},
+    release_fixtures::{self, assert_messages_round_trip},
 };
 
 use crate::{
     messages::{
-        DiskUsage, HostDescription, HostReport, HostWork, Request, SessionOptions, Teardown,
+        DiskUsage, HostDescription, HostReport, PendingHostWork, Request, SessionOptions, Teardown,
     },
     project::Settings,
     transport::{
@@ -58,7 +58,7 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
 }
 
 #[test]
-fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_rolled_back() {
+fn recorded_pending_change_applies_and_rolls_back() {
     for (release, recorded) in release_fixtures::fixture_paths("deployed") {
         let home = tempfile::tempdir().unwrap();
         let root = home.path().join("shop");
@@ -74,7 +74,7 @@ fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_ro
         let mut directory = ProjectDirectory::open(&root).unwrap();
         directory.save().unwrap();
         assert_eq!(
-            release_fixtures::lost_paths(&old_record, &record(), Value::eq),
+            release_fixtures::missing_or_changed_json_paths(&old_record, &record(), Value::eq),
             [""; 0],
             "{release}"
         );
@@ -87,7 +87,7 @@ fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_ro
 
 /// Reads a recorded frame from its bytes on the wire, and asserts that this version writes the same
 /// bytes.
-fn frame(line: &str) -> Frame {
+fn parse_recorded_frame(line: &str) -> Frame {
     let (kind, content) = line.as_bytes().split_at(1);
     let content = match kind {
         b"C" => HEXLOWER.decode(content).unwrap(),
@@ -101,33 +101,33 @@ fn frame(line: &str) -> Frame {
     frame
 }
 
-fn assert_response_round_trips(request: &Request, answer: String) {
+fn assert_response_round_trips(request: &Request, response: String) {
     let assert_survives = match request {
-        Request::Describe => assert_messages_survive::<HostDescription>,
+        Request::Describe => assert_messages_round_trip::<HostDescription>,
         Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
-            assert_messages_survive::<bool>
+            assert_messages_round_trip::<bool>
         }
         // An offer gets two responses, and the second is `null`.
-        Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
-        Request::Check(_) => assert_messages_survive::<HostReport>,
-        Request::Prepare => assert_messages_survive::<HostWork>,
-        Request::Measure(_) => assert_messages_survive::<DiskUsage>,
+        Request::Offer(_) => assert_messages_round_trip::<Option<Vec<String>>>,
+        Request::Check(_) => assert_messages_round_trip::<HostReport>,
+        Request::Prepare => assert_messages_round_trip::<PendingHostWork>,
+        Request::Measure(_) => assert_messages_round_trip::<DiskUsage>,
         Request::Invite
         | Request::Send(_)
         | Request::Receive(_)
         | Request::CreateProbe(_)
-        | Request::LastLines(_) => assert_messages_survive::<String>,
-        Request::RevertMove(_) => assert_messages_survive::<Vec<String>>,
-        Request::PlanTeardown { .. } => assert_messages_survive::<Teardown>,
-        Request::Identify(_) => assert_messages_survive::<Vec<Option<String>>>,
-        Request::Compare => assert_messages_survive::<Vec<ServiceStatus>>,
-        _ => assert_messages_survive::<()>,
+        | Request::LastLines(_) => assert_messages_round_trip::<String>,
+        Request::RevertMove(_) => assert_messages_round_trip::<Vec<String>>,
+        Request::PlanTeardown { .. } => assert_messages_round_trip::<Teardown>,
+        Request::Identify(_) => assert_messages_round_trip::<Vec<Option<String>>>,
+        Request::Compare => assert_messages_round_trip::<Vec<ServiceStatus>>,
+        _ => assert_messages_round_trip::<()>,
     };
-    assert_survives([answer]);
+    assert_survives([response]);
 }
 
 #[test]
-fn every_message_of_a_session_is_read_and_written_whole() {
+fn recorded_session_messages_round_trip() {
     /// The number of requests that 0.6.0 has.
     const REQUEST_KINDS: usize = 16;
     for (release, text) in release_fixtures::fixture_files("sessions") {
@@ -137,23 +137,23 @@ fn every_message_of_a_session_is_read_and_written_whole() {
                 ("ssh", command) => {
                     let (_, argument) = command.split_once(" sidecar session ").unwrap();
                     SessionOptions::decode(argument).unwrap();
-                    let opening = BASE64URL_NOPAD.decode(argument.as_bytes()).unwrap();
-                    assert_messages_survive::<SessionOptions>(
-                        [String::from_utf8(opening).unwrap()],
-                    );
+                    let options = BASE64URL_NOPAD.decode(argument.as_bytes()).unwrap();
+                    assert_messages_round_trip::<SessionOptions>([
+                        String::from_utf8(options).unwrap()
+                    ]);
                     request = Request::Describe;
                 }
-                ("greeting", greeting) => {
-                    assert_eq!(greeting, format!("{HELLO_PREFIX}{PROTOCOL_VERSION}"));
+                ("greeting", hello) => {
+                    assert_eq!(hello, format!("{HELLO_PREFIX}{PROTOCOL_VERSION}"));
                 }
-                (direction, content) => match frame(content) {
+                (direction, content) => match parse_recorded_frame(content) {
                     Frame::Message(message) if direction == ">" => {
                         request = json::decode(&message).unwrap();
                         kinds.insert(std::mem::discriminant(&request));
-                        assert_messages_survive::<Request>([message]);
+                        assert_messages_round_trip::<Request>([message]);
                     }
-                    Frame::Message(answer) => assert_response_round_trips(&request, answer),
-                    Frame::Error(error) => assert_messages_survive::<Error>([error]),
+                    Frame::Message(response) => assert_response_round_trips(&request, response),
+                    Frame::Error(error) => assert_messages_round_trip::<Error>([error]),
                     Frame::Chunk(_) | Frame::Heartbeat => {}
                 },
             }

@@ -11,7 +11,7 @@ pub enum Attachment {
     /// The host takes part in gossip, but only some peers can connect to it.
     PartlyReachable,
     /// The host takes part in gossip, but none of the peers it asked can connect to it.
-    Doubtful,
+    SeemsUnreachable,
     /// The host has left gossip because peers cannot connect to it.
     Detached,
 }

@@ -23,7 +23,7 @@ pub struct CatalogDelegate {
     /// The published catalog.
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Detects that this process was stopped or suspended for too long.
-    pub awake: Arc<SuspendDetector>,
+    pub suspend_detector: Arc<SuspendDetector>,
     /// Responds to queries from other agents.
     pub responder: Arc<QueryResponder>,
     /// Serves catalog changes to hosts that gossip cannot reach.
@@ -32,7 +32,7 @@ pub struct CatalogDelegate {
 
 impl memberlist::Delegate for CatalogDelegate {
     fn local_state(&self, _join: bool) -> Bytes {
-        if self.awake.was_suspended_too_long() {
+        if self.suspend_detector.was_suspended_too_long() {
             return Bytes::new();
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
@@ -46,7 +46,7 @@ impl memberlist::Delegate for CatalogDelegate {
             Some(peer) if member_meta::is_agent(&peer.meta) => {
                 anti_entropy::opening_message(&snapshot, clock, None)
             }
-            None if !self.awake.was_suspended_too_long() => {
+            None if !self.suspend_detector.was_suspended_too_long() => {
                 anti_entropy::hello_message(&snapshot, clock)
             }
             _ => self.local_state(join),
@@ -61,7 +61,7 @@ impl memberlist::Delegate for CatalogDelegate {
             return self.local_state(join);
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
-        anti_entropy::reply(&snapshot, theirs, SystemTime::now().into())
+        anti_entropy::reply_to_opening_message(&snapshot, theirs, SystemTime::now().into())
     }
 
     fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {

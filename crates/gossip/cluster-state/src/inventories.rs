@@ -50,8 +50,8 @@ pub struct InventoryReader {
 
 impl InventoryReader {
     /// Responds to another agent's query with the local inventory.
-    pub async fn respond(&self, question: InventoryQuery) -> Option<Inventory> {
-        self.local_inventory(&question.inventory).await
+    pub async fn respond(&self, query: InventoryQuery) -> Option<Inventory> {
+        self.local_inventory(&query.inventory).await
     }
 
     /// Collects the inventory of `project` from all agents, including this one.
@@ -61,7 +61,7 @@ impl InventoryReader {
         members.retain(|member| {
             *member.name != *catalog.hostname && member_meta::is_agent(&member.meta)
         });
-        let question = InventoryQuery {
+        let query = InventoryQuery {
             inventory: project.to_owned(),
         };
         let mut inventories = Inventories::default();
@@ -69,10 +69,10 @@ impl InventoryReader {
             catalog.hostname.to_string(),
             self.local_inventory(project).await,
         );
-        for (member, answer) in
-            peer_query::query_members(&self.gossip, &catalog.hostname, members, &question).await
+        for (member, response) in
+            peer_query::query_members(&self.gossip, &catalog.hostname, members, &query).await
         {
-            inventories.add_response(member.name, answer.ok().flatten());
+            inventories.add_response(member.name, response.ok().flatten());
         }
         for (name, _) in catalog.departed.iter().filter(|(_, host)| host.is_dead()) {
             inventories.add_response(name.to_string(), None);
@@ -112,13 +112,13 @@ impl InventoryReader {
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+    use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<InventoryQuery>(gossip_messages("inventory-question"));
-        assert_messages_survive::<Option<Inventory>>(gossip_messages("inventory-answer"));
+        assert_messages_round_trip::<InventoryQuery>(gossip_messages("inventory-question"));
+        assert_messages_round_trip::<Option<Inventory>>(gossip_messages("inventory-answer"));
     }
 }

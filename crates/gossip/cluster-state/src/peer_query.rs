@@ -51,7 +51,7 @@ pub enum QueryTopic {
     Inventory,
     /// Whether the asking machine is a clone of the queried host, see
     /// [`crate::data_homes::machine_copy`].
-    Namesake,
+    MachineCopy,
     /// The member's current problems, and its releases.
     Problems,
     /// Gossip keys.
@@ -79,16 +79,16 @@ impl QueryTopic {
             Self::Homes => QueryTransport::Query(&["homes_digest"]),
             Self::Locks => QueryTransport::Query(&["lock", "unlock"]),
             Self::Inventory => QueryTransport::Query(&["inventory"]),
-            Self::Namesake => QueryTransport::Query(&["namesake"]),
+            Self::MachineCopy => QueryTransport::Query(&["namesake"]),
             Self::Problems => QueryTransport::Query(&["problems"]),
             Self::Keys => QueryTransport::Secret,
         }
     }
 
     /// Whether the content of a [`Message::Query`] is of this topic.
-    fn matches_first_json_key(self, question: &[u8]) -> bool {
+    fn matches_first_json_key(self, query: &[u8]) -> bool {
         // The first string of a JSON object is its first key.
-        let first = question.split(|byte| *byte == b'"').nth(1);
+        let first = query.split(|byte| *byte == b'"').nth(1);
         matches!(self.transport(), QueryTransport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
     }
 
@@ -101,7 +101,7 @@ impl QueryTopic {
             Self::Departures => Feature::Departures,
             Self::Homes => Feature::Homes,
             Self::Locks => Feature::Locks,
-            Self::Inventory | Self::Namesake => Feature::Inventories,
+            Self::Inventory | Self::MachineCopy => Feature::Inventories,
             Self::Problems => Feature::Problems,
             Self::Keys => Feature::GossipKeys,
         }
@@ -134,12 +134,12 @@ pub async fn query_members<Q: PeerQuery>(
     gossip: &Handle,
     from: &str,
     members: Vec<Member>,
-    question: &Q,
+    query: &Q,
 ) -> Vec<(Member, Result<Q::Response, JoinError>)> {
-    let body = &question.encode();
-    let answers = stream::iter(members).map(|member| async move {
+    let body = &query.encode();
+    let responses = stream::iter(members).map(|member| async move {
         let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.required_feature()) {
-            let answer = send_query(
+            let response = send_query(
                 gossip,
                 from,
                 member.addr,
@@ -147,7 +147,7 @@ pub async fn query_members<Q: PeerQuery>(
                 body.clone(),
                 Q::TIMEOUT,
             );
-            answer.await.and_then(decode)
+            response.await.and_then(decode)
         } else {
             Err(unsupported_query_error())
         };
@@ -156,7 +156,7 @@ pub async fn query_members<Q: PeerQuery>(
         }
         (member, result)
     });
-    answers
+    responses
         .buffer_unordered(CONCURRENT_QUERIES_MAX)
         .collect()
         .await
@@ -170,17 +170,10 @@ pub async fn query_address<Q: PeerQuery>(
     gossip: &Handle,
     from: &str,
     address: SocketAddr,
-    question: &Q,
+    query: &Q,
 ) -> Result<Q::Response, JoinError> {
-    let answer = send_query(
-        gossip,
-        from,
-        address,
-        Q::TOPIC,
-        question.encode(),
-        Q::TIMEOUT,
-    );
-    decode(answer.await?)
+    let response = send_query(gossip, from, address, Q::TOPIC, query.encode(), Q::TIMEOUT);
+    decode(response.await?)
 }
 
 /// Sends an encoded query and returns the encoded response.
@@ -190,9 +183,9 @@ async fn send_query(
     address: SocketAddr,
     topic: QueryTopic,
     body: Bytes,
-    within: Duration,
+    time_limit: Duration,
 ) -> Result<Bytes, JoinError> {
-    let answer = async {
+    let response = async {
         let message = match topic.transport() {
             QueryTransport::Secret => return gossip.query_encrypted(address, body).await,
             QueryTransport::Reach => Message::Reach { address: body },
@@ -201,7 +194,7 @@ async fn send_query(
                     topic.matches_first_json_key(&body),
                     "{topic:?} lacks the key of a question"
                 );
-                Message::Query { question: body }
+                Message::Query { query: body }
             }
         };
         let header = MessageHeader {
@@ -210,18 +203,21 @@ async fn send_query(
         };
         let reply = gossip.query(address, message.encode(&header)).await?;
         match Message::decode(&reply) {
-            Ok((_, Message::Reached { report: answer } | Message::QueryAnswer { answer })) => {
-                Ok(answer)
-            }
+            Ok((
+                _,
+                Message::ReachReport { report: response } | Message::QueryResponse { response },
+            )) => Ok(response),
             _ => Err(malformed_response_error()),
         }
     };
-    timeout(within, answer).await.map_err(|_| timeout_error())?
+    timeout(time_limit, response)
+        .await
+        .map_err(|_| timeout_error())?
 }
 
-fn decode<T: DeserializeOwned>(answer: Bytes) -> Result<T, JoinError> {
+fn decode<T: DeserializeOwned>(response: Bytes) -> Result<T, JoinError> {
     // The parser's message is dropped: it may quote a secret.
-    serde_json::from_slice(&answer).map_err(|_| malformed_response_error())
+    serde_json::from_slice(&response).map_err(|_| malformed_response_error())
 }
 
 /// Returns the error for a member that runs other software, or a version without this query.
@@ -258,17 +254,17 @@ impl QueryResponder {
     /// returns `None` to send no response.
     pub fn add_handler<Q: PeerQuery>(
         &self,
-        answer: impl Fn(Q) -> Option<Q::Response> + Send + Sync + 'static,
+        handler: impl Fn(Q) -> Option<Q::Response> + Send + Sync + 'static,
     ) {
-        let answerer = move |content: &Bytes| {
-            let answer = answer(Q::decode(content)?)?;
-            Some(sys::json::encode(&answer).into())
+        let encoded_handler = move |content: &Bytes| {
+            let response = handler(Q::decode(content)?)?;
+            Some(sys::json::encode(&response).into())
         };
-        self.register(Q::TOPIC, Box::new(answerer));
+        self.register(Q::TOPIC, Box::new(encoded_handler));
     }
 
-    fn register(&self, topic: QueryTopic, answerer: QueryHandler) {
-        lock(&self.0).push((topic, Arc::new(answerer)));
+    fn register(&self, topic: QueryTopic, encoded_handler: QueryHandler) {
+        lock(&self.0).push((topic, Arc::new(encoded_handler)));
     }
 
     /// Returns the response to an encoded query.
@@ -279,23 +275,23 @@ impl QueryResponder {
     /// Returns the handler of the first matching topic. Handlers may block, so the caller runs it
     /// without the lock.
     fn find_handler(&self, is_wanted: &dyn Fn(QueryTopic) -> bool) -> Option<Arc<QueryHandler>> {
-        let answerers = lock(&self.0);
-        let (_, answerer) = answerers.iter().find(|(topic, _)| is_wanted(*topic))?;
-        Some(answerer.clone())
+        let handlers = lock(&self.0);
+        let (_, encoded_handler) = handlers.iter().find(|(topic, _)| is_wanted(*topic))?;
+        Some(encoded_handler.clone())
     }
 
     /// Returns the reply to `message`, if it is a query that needs no encryption.
     pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
         let reply = match Message::decode(message).ok()? {
-            (head, Message::Reach { address }) => Message::Reached {
+            (head, Message::Reach { address }) => Message::ReachReport {
                 report: self.respond(
                     QueryTopic::Reach,
                     &[&address, &b" "[..], head.from.as_bytes()].concat().into(),
                 )?,
             },
-            (_, Message::Query { question }) => Message::QueryAnswer {
-                answer: self.find_handler(&|topic| topic.matches_first_json_key(&question))?(
-                    &question,
+            (_, Message::Query { query }) => Message::QueryResponse {
+                response: self.find_handler(&|topic| topic.matches_first_json_key(&query))?(
+                    &query,
                 )?,
             },
             _ => return None,
@@ -320,12 +316,12 @@ mod tests {
             responder.register(topic, Box::new(move |_| Some(format!("{topic:?}").into())));
         }
         let snapshot = Snapshot::empty("us", "lab");
-        let answer = |question: String| {
+        let response = |query: String| {
             let head = MessageHeader::from_snapshot(&snapshot, now().wall);
-            let question = question.into();
-            let reply = responder.reply(&snapshot, &Message::Query { question }.encode(&head))?;
+            let query = query.into();
+            let reply = responder.reply(&snapshot, &Message::Query { query }.encode(&head))?;
             match Message::decode(&reply).unwrap() {
-                (_, Message::QueryAnswer { answer }) => Some(answer),
+                (_, Message::QueryResponse { response }) => Some(response),
                 other => panic!("{other:?}"),
             }
         };
@@ -334,12 +330,12 @@ mod tests {
             ("traffic-question", "Traffic"),
             ("departed-question", "Departures"),
         ] {
-            for question in sys::release_fixtures::gossip_messages(kind) {
-                assert_eq!(answer(question).unwrap(), topic);
+            for query in sys::release_fixtures::gossip_messages(kind) {
+                assert_eq!(response(query).unwrap(), topic);
             }
         }
-        for question in ["", "{}", r#"{"gossip_keys":"traffic"}"#, r#"{"lock":{}}"#] {
-            assert_eq!(answer(question.to_owned()), None, "{question}");
+        for query in ["", "{}", r#"{"gossip_keys":"traffic"}"#, r#"{"lock":{}}"#] {
+            assert_eq!(response(query.to_owned()), None, "{query}");
         }
     }
 }

@@ -50,7 +50,7 @@ pub(crate) fn pending_homes_condition(
     host: &LocalHost,
     catalog: &Snapshot,
 ) -> Option<&'static str> {
-    let has_data = || catalog.services().any(|record| record.traits.needs_home());
+    let has_data = || catalog.services().any(|record| record.tags.needs_home());
     (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(DATA_HOMES_CONDITION)
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<View>
     let is_joined = |view: &Arc<View>| {
         !view.pending_steps.iter().any(|part| {
             [
-                View::PENDING_START,
+                View::PENDING_STEP_START,
                 JOIN_CONDITION,
                 RESTARTING_PEERS_CONDITION,
             ]
@@ -91,7 +91,7 @@ impl RestartingPeersWait {
 
     /// Returns whether the wait is over. `has_old_records` states that a peer has sent records from
     /// before the restart.
-    pub(crate) fn is_over(
+    pub(crate) fn update_and_check_done(
         &mut self,
         members: usize,
         joined: bool,
@@ -125,7 +125,7 @@ pub(crate) struct StartupProgress {
     /// Whether the first join was tried.
     pub(crate) joined: bool,
     /// Whether any local instance still has an unknown status.
-    pub(crate) undecided: bool,
+    pub(crate) has_unknown_status: bool,
 }
 
 /// Decides when to start routing. Pure.
@@ -143,24 +143,24 @@ impl ReadinessGate {
         if self.checks_until.is_none() && progress.joined {
             self.checks_until = Some(now + FIRST_CHECKS_TIMEOUT);
         }
-        let mut awaited = progress.pending.clone();
+        let mut pending = progress.pending.clone();
         // Wait for health checks only at startup. Once routing has started, an instance with an
         // unknown status is simply new.
-        if progress.undecided && !self.is_open {
-            awaited.push("first checks");
+        if progress.has_unknown_status && !self.is_open {
+            pending.push("first checks");
         }
-        let is_due = |until| awaited.is_empty() || now >= until;
+        let is_due = |until| pending.is_empty() || now >= until;
         if !self.is_open && self.checks_until.is_some_and(is_due) {
             self.is_open = true;
-            if awaited.is_empty() {
+            if pending.is_empty() {
                 debug!("all data is available, starting to route");
             } else {
-                let awaited = awaited.join(", ");
-                warn!("starting to route with incomplete data, still waiting for: {awaited}");
+                let pending = pending.join(", ");
+                warn!("starting to route with incomplete data, still waiting for: {pending}");
             }
         }
-        awaited.retain(|part| !self.is_open || *part != "first checks");
-        awaited
+        pending.retain(|part| !self.is_open || *part != "first checks");
+        pending
     }
 
     /// Time at which [`ReadinessGate::update`] must be called even without new progress, because
@@ -174,7 +174,7 @@ impl ReadinessGate {
 pub const ADMISSION_CONDITION: &str = "admission to the cluster";
 
 /// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
-/// applied the newest routes, [`View::PENDING_CATALOG_SYNC`] if the catalog is stale, and
+/// applied the newest routes, [`View::PENDING_STEP_CATALOG_SYNC`] if the catalog is stale, and
 /// [`ADMISSION_CONDITION`] if this host is excluded from its cluster.
 pub async fn publish_pending_conditions(
     mut view_rx: watch::Receiver<Arc<View>>,
@@ -186,17 +186,17 @@ pub async fn publish_pending_conditions(
     loop {
         let is_following = *following_rx.borrow_and_update();
         let view = view_rx.borrow_and_update().clone();
-        let mut awaited = view.pending_steps.clone();
+        let mut pending = view.pending_steps.clone();
         if view.is_routing && !is_following {
-            awaited.push("proxy");
+            pending.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            awaited.push(View::PENDING_CATALOG_SYNC);
+            pending.push(View::PENDING_STEP_CATALOG_SYNC);
         }
         if *is_excluded_rx.borrow_and_update() {
-            awaited.push(ADMISSION_CONDITION);
+            pending.push(ADMISSION_CONDITION);
         }
-        ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
+        ready_tx.send_if_modified(|current| std::mem::replace(current, pending.clone()) != pending);
         tokio::select! {
             changed = view_rx.changed() => if changed.is_err() { return },
             changed = following_rx.changed() => if changed.is_err() { return },
@@ -210,11 +210,11 @@ pub async fn publish_pending_conditions(
 mod tests {
     use super::*;
 
-    fn progress(awaited: &[&'static str], undecided: bool) -> StartupProgress {
+    fn progress(pending: &[&'static str], undecided: bool) -> StartupProgress {
         StartupProgress {
-            pending: awaited.to_vec(),
-            joined: !awaited.contains(&"join") && !awaited.contains(&"start"),
-            undecided,
+            pending: pending.to_vec(),
+            joined: !pending.contains(&"join") && !pending.contains(&"start"),
+            has_unknown_status: undecided,
         }
     }
 
@@ -227,10 +227,10 @@ mod tests {
         for at in 0..60_000 {
             let step = steps.iter().find(|(when, _)| *when == at);
             current = step.map_or(current, |(_, progress)| progress.clone());
-            let awaited = gate.update(&current, start + Duration::from_millis(at));
+            let pending = gate.update(&current, start + Duration::from_millis(at));
             if gate.is_open {
                 assert_eq!(gate.deadline(), None);
-                return (at, awaited);
+                return (at, pending);
             }
         }
         panic!("the gate never opens");
@@ -274,7 +274,7 @@ mod tests {
             watch::channel(false).1,
             ready_tx,
         ));
-        let awaits = |part| move |awaited: &Vec<&str>| *awaited == [part];
+        let awaits = |part| move |pending: &Vec<&str>| *pending == [part];
         ready_rx.wait_for(awaits("start")).await.unwrap();
         view_tx.send_replace(Arc::new(View {
             is_routing: true,
@@ -296,7 +296,7 @@ mod tests {
         let mut peers = RestartingPeersWait::new(start);
         (0..60_000).find(|at| {
             let members = members_at.iter().filter(|since| *since <= at).count();
-            peers.is_over(
+            peers.update_and_check_done(
                 members,
                 *at >= 10,
                 *at >= old_records_at,

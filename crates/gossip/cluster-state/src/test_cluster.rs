@@ -19,7 +19,7 @@ use crate::{
     drains::Drain,
     member_meta::MemberMeta,
     replica::Replica,
-    route_ack::{AckResult, RoutedState},
+    route_ack::{AckResult, AppliedRoutes},
     state_machine::{Action, ClusterCounters, ClusterMachine},
     sync::anti_entropy,
     writer::claims_file::StoredClaims,
@@ -27,9 +27,9 @@ use crate::{
 use health::LocalUpdate;
 
 /// Step of the virtual time. A message takes one step.
-pub(super) const STEP: Duration = Duration::from_millis(100);
+pub(super) const TIME_STEP: Duration = Duration::from_millis(100);
 /// Interval of the exchanges that each host starts.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(20);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Why a host is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) struct Host {
     pub(super) core: ClusterMachine,
     pub(super) counters: Arc<ClusterCounters>,
     /// Offset of the wall clock, in seconds.
-    pub(super) error: i64,
+    pub(super) clock_offset: i64,
     /// Total suspended time.
     suspended: Duration,
     asleep: Option<PauseKind>,
@@ -58,11 +58,11 @@ pub(super) struct Host {
     /// Results of this host's confirmation queries.
     pub(super) applied: Vec<(u64, AckResult)>,
     /// The drains to store, as last requested.
-    pub(super) kept: Option<Vec<Drain>>,
+    pub(super) stored_drains: Option<Vec<Drain>>,
     /// The stored port claims, as of the host's last restart.
     local_claims: StoredClaims,
     /// Whether the host's routes follow its catalog.
-    pub(super) routes: bool,
+    pub(super) applies_routes: bool,
     routed: u64,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct TestCluster {
     at: Duration,
     in_transit: VecDeque<(usize, Event)>,
     /// Number of exchanges with random members.
-    caught_up: usize,
+    random_exchanges: usize,
 }
 
 /// Gossip address of the member with this number.
@@ -95,13 +95,13 @@ pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Membe
 }
 
 /// A live member that runs this agent.
-pub(super) fn agent(name: &str, number: usize) -> Member {
+pub(super) fn agent_member(name: &str, number: usize) -> Member {
     let meta = MemberMeta::new("c").encode().unwrap();
     member(name, number, meta)
 }
 
 /// Update for a local instance whose status is the result of its check.
-pub(super) fn checked(service: Service) -> LocalUpdate {
+pub(super) fn checked_update(service: Service) -> LocalUpdate {
     LocalUpdate::Present {
         service,
         checked: true,
@@ -113,48 +113,53 @@ pub(super) fn checked(service: Service) -> LocalUpdate {
 impl TestCluster {
     /// Creates hosts with these offsets of their wall clocks, in seconds. Each announces its own
     /// service `s`. They do not know each other.
-    pub(super) fn new(errors: &[i64]) -> Self {
-        let mut lab = Self {
+    pub(super) fn new(clock_offsets: &[i64]) -> Self {
+        let mut cluster = Self {
             hosts: Vec::new(),
             base: Instant::now(),
             at: Duration::ZERO,
             in_transit: VecDeque::new(),
-            caught_up: 0,
+            random_exchanges: 0,
         };
-        for error in errors {
-            lab.add(*error);
+        for clock_offset in clock_offsets {
+            cluster.add_host(*clock_offset);
         }
-        lab
+        cluster
     }
 
     /// Adds a host.
-    pub(super) fn add(&mut self, error: i64) -> usize {
-        let number = self.start(error);
-        self.command(number, ClusterMachine::first_join_attempted);
+    pub(super) fn add_host(&mut self, clock_offset: i64) -> usize {
+        let number = self.add_unjoined_host(clock_offset);
+        self.with_machine(number, ClusterMachine::first_join_attempted);
         number
     }
 
     /// Adds a host that has not tried its first join yet.
-    pub(super) fn start(&mut self, error: i64) -> usize {
+    pub(super) fn add_unjoined_host(&mut self, clock_offset: i64) -> usize {
         let number = self.hosts.len();
         let name = format!("h{number}");
         let counters = Arc::new(ClusterCounters::default());
-        let replica = Replica::new(&name, "c", [], self.reading(error, Duration::ZERO));
+        let replica = Replica::new(
+            &name,
+            "c",
+            [],
+            self.clock_reading(clock_offset, Duration::ZERO),
+        );
         let core = ClusterMachine::new(replica, counters.clone(), number as u64);
         self.hosts.push(Host {
             name,
             core,
             counters,
-            error,
+            clock_offset,
             suspended: Duration::ZERO,
             asleep: None,
             cut_off: false,
             members: BTreeSet::new(),
             exchanges: 0,
             applied: Vec::new(),
-            kept: None,
+            stored_drains: None,
             local_claims: StoredClaims::new(),
-            routes: true,
+            applies_routes: true,
             routed: 0,
         });
         self.announce(number, "s");
@@ -175,7 +180,7 @@ impl TestCluster {
         let replica = Replica::new(&host.name, "c", [SourceName::Static], now);
         let replica = replica.with_local_claims(host.local_claims.clone());
         host.core = ClusterMachine::new(replica, host.counters.clone(), number as u64);
-        host.core.await_peers(now);
+        host.core.start_wait_for_restarting_peers(now);
         host.members.clear();
         self.in_transit.retain(|(to, _)| *to != number);
     }
@@ -183,7 +188,7 @@ impl TestCluster {
     /// A host meets all others again, and exchanges states with `through`.
     pub(super) fn rejoin(&mut self, host: usize, through: usize) {
         for peer in (0..self.hosts.len()).filter(|peer| *peer != host) {
-            self.meet(host, peer);
+            self.introduce_hosts(host, peer);
         }
         self.hosts[through].members.remove(&host);
         self.join(host, through);
@@ -209,8 +214,8 @@ impl TestCluster {
         self.in_transit.make_contiguous().shuffle(rng);
     }
 
-    fn reading(&self, error: i64, suspended: Duration) -> Now {
-        let wall = (1_800_000_000 + i128::from(error)) * 1_000_000_000;
+    fn clock_reading(&self, clock_offset: i64, suspended: Duration) -> Now {
+        let wall = (1_800_000_000 + i128::from(clock_offset)) * 1_000_000_000;
         Now {
             wall: Timestamp::from_unix_nanos(wall).plus(self.at),
             monotonic: self.base + (self.at - suspended),
@@ -220,33 +225,33 @@ impl TestCluster {
     /// Reads a host's own clocks.
     fn now(&self, host: usize) -> Now {
         let host = &self.hosts[host];
-        self.reading(host.error, host.suspended)
+        self.clock_reading(host.clock_offset, host.suspended)
     }
 
     /// Adds a healthy service to this host.
     pub(super) fn announce(&mut self, host: usize, id: &str) {
         let name = self.hosts[host].name.clone();
-        self.local(host, checked(service(&name, id, 0, Status::Alive)));
+        self.apply_local_update(host, checked_update(service(&name, id, 0, Status::Alive)));
     }
 
     /// Removes a service from this host.
-    pub(super) fn stop(&mut self, host: usize, id: &str) {
-        self.local(host, LocalUpdate::Gone { id: id.to_owned() });
+    pub(super) fn stop_service(&mut self, host: usize, id: &str) {
+        self.apply_local_update(host, LocalUpdate::Gone { id: id.to_owned() });
     }
 
     /// Passes an update of discovery to a host.
-    pub(super) fn local(&mut self, host: usize, update: LocalUpdate) {
+    pub(super) fn apply_local_update(&mut self, host: usize, update: LocalUpdate) {
         let now = self.now(host);
         self.hosts[host].core.handle_local_update(update, now);
         self.execute_actions(host);
     }
 
     fn member(&self, host: usize) -> Member {
-        agent(&self.hosts[host].name, host + 1)
+        agent_member(&self.hosts[host].name, host + 1)
     }
 
     /// Makes two hosts known to each other as members.
-    pub(super) fn meet(&mut self, one: usize, other: usize) {
+    pub(super) fn introduce_hosts(&mut self, one: usize, other: usize) {
         for (host, peer) in [(one, other), (other, one)] {
             if self.hosts[host].members.insert(peer) {
                 let joined = Event::Joined(self.member(peer));
@@ -260,13 +265,13 @@ impl TestCluster {
         let mut peers = self.hosts[through].members.clone();
         peers.insert(through);
         for peer in peers {
-            self.meet(host, peer);
+            self.introduce_hosts(host, peer);
         }
         let clock = |host| self.now(host).wall;
         let [greets, replies] = [host, through].map(|host| self.hosts[host].core.snapshot());
-        let greeting = anti_entropy::hello_message(greets, clock(host));
-        let reply = anti_entropy::reply(replies, &greeting, clock(through));
-        for (to, state) in [(through, greeting), (host, reply)] {
+        let hello = anti_entropy::hello_message(greets, clock(host));
+        let reply = anti_entropy::reply_to_opening_message(replies, &hello, clock(through));
+        for (to, state) in [(through, hello), (host, reply)] {
             self.in_transit
                 .push_back((to, Event::RemoteState { state, join: true }));
         }
@@ -291,12 +296,12 @@ impl TestCluster {
     pub(super) fn wake(&mut self, host: usize) {
         self.hosts[host].asleep = None;
         for peer in self.hosts[host].members.clone() {
-            self.meet(host, peer);
+            self.introduce_hosts(host, peer);
         }
     }
 
     /// Runs `act` on a host's state machine, and carries out the resulting actions.
-    pub(super) fn command<T>(
+    pub(super) fn with_machine<T>(
         &mut self,
         host: usize,
         act: impl FnOnce(&mut ClusterMachine, Now) -> T,
@@ -359,10 +364,10 @@ impl TestCluster {
                         Some(name) => self.member_named(from, &name),
                         // Simulate a random choice by picking a different member each time.
                         None => {
-                            self.caught_up += 1;
+                            self.random_exchanges += 1;
                             let others = members.iter().copied().filter(|member| *member != from);
                             let others: Vec<usize> = others.collect();
-                            let at = self.caught_up % others.len().max(1);
+                            let at = self.random_exchanges % others.len().max(1);
                             others.get(at).copied()
                         }
                     };
@@ -370,10 +375,13 @@ impl TestCluster {
                         self.exchange(from, to);
                     }
                 }
-                Action::Applied { number, applied } => {
+                Action::AckQueryDone {
+                    query_id: number,
+                    result: applied,
+                } => {
                     self.hosts[from].applied.push((number, applied));
                 }
-                Action::StoreDrains(drains) => self.hosts[from].kept = Some(drains),
+                Action::StoreDrains(drains) => self.hosts[from].stored_drains = Some(drains),
                 Action::ExchangeTables { .. } | Action::MemberChanged(_) | Action::Changed(_) => {}
             }
         }
@@ -391,7 +399,11 @@ impl TestCluster {
         let clock = |host| self.now(host).wall;
         let opening =
             anti_entropy::opening_message(self.hosts[from].core.snapshot(), clock(from), None);
-        let reply = anti_entropy::reply(self.hosts[to].core.snapshot(), &opening, clock(to));
+        let reply = anti_entropy::reply_to_opening_message(
+            self.hosts[to].core.snapshot(),
+            &opening,
+            clock(to),
+        );
         for (to, state) in [(to, opening), (from, reply)] {
             let event = Event::RemoteState { state, join: false };
             self.in_transit.push_back((to, event));
@@ -402,7 +414,7 @@ impl TestCluster {
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.at + time;
         while self.at < end {
-            self.at += STEP;
+            self.at += TIME_STEP;
             for (to, event) in std::mem::take(&mut self.in_transit) {
                 if !self.hosts[to].cut_off {
                     self.deliver(to, event);
@@ -421,19 +433,19 @@ impl TestCluster {
         let host = &mut self.hosts[number];
         if let Some(sleep) = host.asleep {
             if sleep == PauseKind::Suspended {
-                host.suspended += STEP;
+                host.suspended += TIME_STEP;
             }
             return;
         }
         let version = host.core.snapshot().version;
-        if host.routes && host.routed != version {
+        if host.applies_routes && host.routed != version {
             host.routed = version;
             host.core.set_suspended_total(host.suspended);
-            let routed = RoutedState {
+            let routed = AppliedRoutes {
                 version,
-                ..RoutedState::default()
+                ..AppliedRoutes::default()
             };
-            host.core.set_routed_state(routed, now);
+            host.core.set_applied_routes(routed, now);
             self.execute_actions(number);
         }
         let host = &mut self.hosts[number];
@@ -447,7 +459,7 @@ impl TestCluster {
             self.execute_actions(number);
         }
         let offset = Duration::from_secs(7) * u32::try_from(number).expect("few hosts");
-        let due = (at + offset).as_millis() % EXCHANGE_EVERY.as_millis() < STEP.as_millis();
+        let due = (at + offset).as_millis() % EXCHANGE_INTERVAL.as_millis() < TIME_STEP.as_millis();
         let host = &mut self.hosts[number];
         if due && !host.members.is_empty() {
             host.exchanges += 1;
@@ -458,7 +470,7 @@ impl TestCluster {
     }
 
     /// Returns the live services that a host sees, as `host/id`.
-    pub(super) fn seen_by(&self, host: usize) -> Vec<String> {
+    pub(super) fn services_seen_by(&self, host: usize) -> Vec<String> {
         let services = self.hosts[host].core.snapshot().services();
         let alive = services.filter(|service| service.status == Status::Alive);
         let seen = alive.map(|service| format!("{}/{}", service.hostname, service.id));
@@ -466,18 +478,18 @@ impl TestCluster {
     }
 
     /// Asserts that every host sees exactly these services.
-    pub(super) fn expect(&self, expected: &[&str]) {
+    pub(super) fn assert_all_see(&self, expected: &[&str]) {
         for host in 0..self.hosts.len() {
             let name = &self.hosts[host].name;
-            assert_eq!(self.seen_by(host), expected, "seen by {name}");
+            assert_eq!(self.services_seen_by(host), expected, "seen by {name}");
         }
     }
 }
 
 /// Returns a time that is `seconds` after the start of the tests, on both clocks.
 pub(super) fn now(seconds: u64) -> Now {
-    static BASE: OnceLock<Instant> = OnceLock::new();
-    let base = *BASE.get_or_init(Instant::now);
+    static START_INSTANT: OnceLock<Instant> = OnceLock::new();
+    let base = *START_INSTANT.get_or_init(Instant::now);
     Now {
         wall: Timestamp::EPOCH.plus(Duration::from_secs(seconds)),
         monotonic: base + Duration::from_secs(seconds),
@@ -504,7 +516,7 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status,
     }
 }

@@ -8,13 +8,13 @@ use catalog::{DepartedHost, Homes, LocalHost, Service, SilenceStage, Snapshot, j
 use memberlist::Member;
 use serde_json::value::RawValue;
 
-use crate::messages::{MemberEntry, SilentEntry, Update, Welcome};
+use crate::messages::{GracePeriodHostEntry, GuestInvitationInfo, MemberEntry, Update};
 
 /// Tracks the state last sent to a guest. The data is shared with the agent and with other guests'
 /// encoders.
 #[derive(Debug)]
 pub(crate) struct DeltaEncoder {
-    welcome: Welcome,
+    welcome: GuestInvitationInfo,
     has_begun: bool,
     catalog: Arc<Snapshot>,
     members: Arc<Vec<Member>>,
@@ -24,7 +24,7 @@ pub(crate) struct DeltaEncoder {
 }
 
 impl DeltaEncoder {
-    pub(crate) fn new(welcome: Welcome) -> Self {
+    pub(crate) fn new(welcome: GuestInvitationInfo) -> Self {
         Self {
             welcome,
             has_begun: false,
@@ -45,7 +45,7 @@ impl DeltaEncoder {
         host: &LocalHost,
     ) -> Update {
         let expelled = &host.tunnel_trust.expelled;
-        let mut news = Update {
+        let mut update = Update {
             welcome: (!self.has_begun).then(|| self.welcome.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
             ..Update::default()
@@ -55,26 +55,26 @@ impl DeltaEncoder {
         if self.homes != host.homes {
             // Only services of Compose projects have a data home (a host that holds their data).
             let is_allowed = |service: &str| self.welcome.only.allows_name(service, true);
-            news.homes = Some(host.homes.filtered(is_allowed));
+            update.homes = Some(host.homes.filtered(is_allowed));
             self.homes = host.homes.clone();
         }
         if !Arc::ptr_eq(&self.members, members) {
-            add_members(&mut news, &self.members, members);
+            add_members(&mut update, &self.members, members);
             self.members = members.clone();
         }
         if !self.catalog.departed.ptr_eq(&catalog.departed) {
             let dead = self.dead_hosts(catalog);
-            news.dead = (dead != self.dead).then(|| dead.clone());
+            update.dead = (dead != self.dead).then(|| dead.clone());
             self.dead = dead;
         }
         if self.catalog.silent != catalog.silent {
-            news.silent = Some(self.silent_hosts(catalog));
+            update.silent = Some(self.hosts_in_grace_period(catalog));
         }
         if !Arc::ptr_eq(&self.catalog, catalog) {
-            self.add_records(&mut news, catalog);
+            self.add_records(&mut update, catalog);
             self.catalog = catalog.clone();
         }
-        news
+        update
     }
 
     fn allows_record(&self, record: &Service) -> bool {
@@ -88,12 +88,12 @@ impl DeltaEncoder {
             .project()
             .is_some_and(|project| !self.welcome.only.includes_name(project))
         {
-            visible.traits.hide_project_services();
+            visible.tags.hide_project_services();
         }
         visible
     }
 
-    fn add_records(&self, news: &mut Update, catalog: &Snapshot) {
+    fn add_records(&self, update: &mut Update, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
             // Filter both sides: a static instance may keep its ID but change its name.
             let before = difference
@@ -101,9 +101,9 @@ impl DeltaEncoder {
                 .filter(|record| self.allows_record(record));
             let after = difference.after.filter(|record| self.allows_record(record));
             match (before, after) {
-                (Some(before), Some(after)) if !after.differs_materially(before) => {}
-                (_, Some(after)) => news.records.extend(self.encode(after)),
-                (Some(before), None) => news
+                (Some(before), Some(after)) if !after.differs_ignoring_timestamp(before) => {}
+                (_, Some(after)) => update.records.extend(self.encode(after)),
+                (Some(before), None) => update
                     .deleted
                     .push((before.hostname.clone(), before.id.clone())),
                 (None, None) => {}
@@ -115,13 +115,13 @@ impl DeltaEncoder {
         RawValue::from_string(json::encode_service(&self.redact_record(record))).ok()
     }
 
-    fn silent_hosts(&self, catalog: &Snapshot) -> Vec<SilentEntry> {
+    fn hosts_in_grace_period(&self, catalog: &Snapshot) -> Vec<GracePeriodHostEntry> {
         let hosts = catalog.silent.iter().map(|(name, host)| {
             let allowed = host
                 .instances
                 .iter()
                 .filter(|record| self.allows_record(record));
-            SilentEntry {
+            GracePeriodHostEntry {
                 name: name.to_string(),
                 address: host.address,
                 is_confirmed: host.stage == SilenceStage::Confirmed,
@@ -148,17 +148,17 @@ impl DeltaEncoder {
     }
 }
 
-fn add_members(news: &mut Update, before: &[Member], after: &[Member]) {
+fn add_members(update: &mut Update, before: &[Member], after: &[Member]) {
     let mut former = BTreeMap::from_iter(before.iter().map(|member| (&*member.name, member)));
     for member in after {
         let known = former.remove(&*member.name);
         if known.is_none_or(|known| known.addr != member.addr || known.meta != member.meta) {
-            news.members.push(MemberEntry {
+            update.members.push(MemberEntry {
                 name: member.name.clone(),
                 address: member.addr,
                 meta: String::from_utf8_lossy(&member.meta).into_owned(),
             });
         }
     }
-    news.former_members = former.into_keys().map(str::to_owned).collect();
+    update.former_members = former.into_keys().map(str::to_owned).collect();
 }

@@ -64,10 +64,10 @@ impl GuestOutputs {
                 port.state = PortState::Down;
             }
         }
-        remove_loops(&mut routes);
-        let number = self.plane_views_tx.borrow().routes.number + 1;
+        remove_self_forwarding_routes(&mut routes);
+        let number = self.proxy_views_tx.borrow().routes.number + 1;
         routes.number = number;
-        self.plane_views_tx.send_replace(View::from_routes(routes));
+        self.proxy_views_tx.send_replace(View::from_routes(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,
@@ -127,7 +127,7 @@ fn ports_and_routes<'a>(
 
 /// Drops routes that would forward a port to itself. That happens if this host's proxy already
 /// listens on the same address and port, as it does when it lacks its usual bind address.
-fn remove_loops(routes: &mut Routes) {
+fn remove_self_forwarding_routes(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {
             let own = SocketAddr::new(GuestPublisher::BIND_ADDRESS, *port);

@@ -17,12 +17,12 @@ pub fn run(input: &[u8]) {
         if let Ok(report) = serde_json::from_slice::<GuestReport>(line) {
             assert!(serde_json::from_slice::<GuestReport>(&sys::json::encode(&report)).is_ok());
         }
-        let Ok(news) = serde_json::from_slice::<Update>(line) else {
+        let Ok(update) = serde_json::from_slice::<Update>(line) else {
             continue;
         };
-        mirror = mirror.or_else(|| news.welcome.clone().map(ClusterMirror::new));
+        mirror = mirror.or_else(|| update.welcome.clone().map(ClusterMirror::new));
         if let Some(mirror) = &mut mirror {
-            mirror.apply(news);
+            mirror.apply(update);
             let snapshot = mirror.snapshot(1, |_| ([192, 0, 2, 1], 7946).into(), Instant::now());
             drop(Routes::from_snapshot(&snapshot));
         }

@@ -25,7 +25,7 @@ pub(crate) const REPORTED_SERVICES_MAX: usize = 256;
 pub(crate) struct Update {
     /// The guest's invitation; only in the first message.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) welcome: Option<Welcome>,
+    pub(crate) welcome: Option<GuestInvitationInfo>,
     /// New and changed members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<MemberEntry>,
@@ -37,7 +37,7 @@ pub(crate) struct Update {
     pub(crate) dead: Option<Vec<DepartedHost>>,
     /// The dead hosts that may still return within the grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) silent: Option<Vec<SilentEntry>>,
+    pub(crate) silent: Option<Vec<GracePeriodHostEntry>>,
     /// New and changed service records from the member's catalog, in the JSON format that gossip
     /// uses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -59,7 +59,7 @@ pub(crate) struct Update {
 
 /// The guest's invitation, as stored in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Welcome {
+pub(crate) struct GuestInvitationInfo {
     pub(crate) name: String,
     pub(crate) until: Timestamp,
     pub(crate) only: GuestScope,
@@ -78,7 +78,7 @@ pub(crate) struct MemberEntry {
 /// A dead host that may still return within its grace period; the wire form of
 /// [`catalog::SilentHost`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SilentEntry {
+pub(crate) struct GracePeriodHostEntry {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) is_confirmed: bool,

@@ -15,23 +15,23 @@ use cluster_state::member_meta;
 use memberlist::{Member, NodeState, Versions};
 use serde_json::value::RawValue;
 
-use crate::messages::{SilentEntry, Update, Welcome};
+use crate::messages::{GracePeriodHostEntry, GuestInvitationInfo, Update};
 
 /// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
 pub(crate) struct ClusterMirror {
-    pub(crate) welcome: Welcome,
+    pub(crate) welcome: GuestInvitationInfo,
     pub(crate) members: BTreeMap<String, Member>,
     pub(crate) expelled: BTreeSet<Fingerprint>,
     pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
-    silent: Vec<SilentEntry>,
+    silent: Vec<GracePeriodHostEntry>,
     /// The service records that the guest may see, by host name and instance ID.
     records: BTreeMap<(String, String), Arc<Service>>,
 }
 
 impl ClusterMirror {
-    pub(crate) fn new(welcome: Welcome) -> Self {
+    pub(crate) fn new(welcome: GuestInvitationInfo) -> Self {
         Self {
             welcome,
             members: BTreeMap::new(),
@@ -43,19 +43,19 @@ impl ClusterMirror {
         }
     }
 
-    pub(crate) fn apply(&mut self, news: Update) {
+    pub(crate) fn apply(&mut self, update: Update) {
         let mut earlier = BTreeMap::new();
-        if let Some(welcome) = news.welcome {
+        if let Some(welcome) = update.welcome {
             self.welcome = welcome;
             self.members.clear();
             self.dead.clear();
             self.silent.clear();
             earlier = std::mem::take(&mut self.records);
         }
-        for name in &news.former_members {
+        for name in &update.former_members {
             self.members.remove(name);
         }
-        for entry in news.members {
+        for entry in update.members {
             let member = Member {
                 name: entry.name.clone(),
                 addr: entry.address,
@@ -67,28 +67,28 @@ impl ClusterMirror {
             };
             self.members.insert(entry.name, member);
         }
-        if let Some(dead) = news.dead {
+        if let Some(dead) = update.dead {
             self.dead = dead;
         }
-        if let Some(silent) = news.silent {
+        if let Some(silent) = update.silent {
             self.silent = silent;
         }
         // Merge rather than replace: a new member may have missed an expulsion.
-        self.expelled.extend(news.expelled.into_iter().flatten());
+        self.expelled.extend(update.expelled.into_iter().flatten());
         // Merge the data homes too: a newly connected member may not know yet that a service's data
         // has moved.
-        if let Some(homes) = &news.homes {
+        if let Some(homes) = &update.homes {
             Arc::make_mut(&mut self.homes).merge(homes);
         }
-        for key in &news.deleted {
+        for key in &update.deleted {
             self.records.remove(key);
         }
-        for record in decode_records(&news.records) {
+        for record in decode_records(&update.records) {
             let key = (record.hostname.clone(), record.id.clone());
             // Reuse an equal previous record: readers detect changes by pointer.
             let same = earlier
                 .remove(&key)
-                .filter(|known: &Arc<Service>| !known.differs_materially(&record));
+                .filter(|known: &Arc<Service>| !known.differs_ignoring_timestamp(&record));
             self.records
                 .insert(key, same.unwrap_or_else(|| Arc::new(record)));
         }
@@ -118,7 +118,7 @@ impl ClusterMirror {
     pub(crate) fn snapshot(
         &self,
         version: u64,
-        entrance: impl Fn(&str) -> SocketAddr,
+        tunnel_address_of: impl Fn(&str) -> SocketAddr,
         now: Instant,
     ) -> Snapshot {
         let name = &self.welcome.name;
@@ -130,12 +130,12 @@ impl ClusterMirror {
         };
         let mut state = CatalogState::new(&own_name, &self.welcome.cluster_name);
         for record in self.records.values() {
-            state.add_mirrored(record.clone(), now);
+            state.add_mirrored_record(record.clone(), now);
         }
         let mut snapshot = state.snapshot().clone();
         for host in snapshot.hosts.keys() {
             let tunnels = TunnelHost {
-                address: entrance(host),
+                address: tunnel_address_of(host),
                 is_private: true,
             };
             snapshot.tunnel_hosts.insert_mut(host.clone(), tunnels);

@@ -33,7 +33,7 @@ impl PortForward {
     }
 
     /// Whether this forward names the given port of the service explicitly.
-    pub fn names_port(&self, service: &str, port: u16) -> bool {
+    pub fn names_port_explicitly(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port == Some(port)
     }
 }
@@ -151,19 +151,25 @@ impl GuestPort {
         };
         Some(match self.state {
             PortState::Served => return None,
-            PortState::Unasked => problem.because("it was not requested").run(match port {
-                ..UNPRIVILEGED_PORT_MIN => elsewhere(),
-                _ => connect(""),
-            }),
+            PortState::Unasked => {
+                problem
+                    .because("it was not requested")
+                    .with_command(match port {
+                        ..UNPRIVILEGED_PORT_MIN => elsewhere(),
+                        _ => connect(""),
+                    })
+            }
             PortState::Down => problem
                 .because("it has no healthy instance")
-                .run(format!("sidecar explain {service}")),
+                .with_command(format!("sidecar explain {service}")),
             PortState::Missing => problem.because(detail),
             PortState::Forbidden => problem.because(format!("the invitation allows only {detail}")),
             PortState::Ambiguous => problem
                 .because(format!("it has several ports: {detail}"))
                 .fix("add the port after the service name"),
-            PortState::Taken | PortState::Closed => problem.because(detail).run(elsewhere()),
+            PortState::Taken | PortState::Closed => {
+                problem.because(detail).with_command(elsewhere())
+            }
         })
     }
 }
@@ -288,13 +294,13 @@ impl<'a> LocalPorts<'a> {
         let (state, detail) = match (meant().count(), offered) {
             _ if !only.allows_name(&forward.service, true) => (
                 PortState::Forbidden,
-                with_suggestions(&only.to_string(), &forward.service, offers),
+                append_name_suggestions(&only.to_string(), &forward.service, offers),
             ),
             // The invitation does not cover this name, so the member would not reveal such a
             // service even if it exists.
             (0, None) if !only.includes_name(&forward.service) => (
                 PortState::Missing,
-                with_suggestions(
+                append_name_suggestions(
                     "no project that the invitation allows runs this service",
                     &forward.service,
                     offers,
@@ -302,7 +308,7 @@ impl<'a> LocalPorts<'a> {
             ),
             (0, None) => (
                 PortState::Missing,
-                with_suggestions("no host runs this service", &forward.service, offers),
+                append_name_suggestions("no host runs this service", &forward.service, offers),
             ),
             (0, Some(_)) if numbers.is_empty() => (PortState::Missing, "it has no port".to_owned()),
             (0, Some(_)) => (
@@ -396,7 +402,7 @@ impl<'a> LocalPorts<'a> {
 }
 
 /// Appends the service names that are similar to `name` to the message `detail`, as suggestions.
-fn with_suggestions(detail: &str, name: &str, offers: &PortsByService<'_>) -> String {
+fn append_name_suggestions(detail: &str, name: &str, offers: &PortsByService<'_>) -> String {
     let meant = similar_names(name, &Vec::from_iter(offers.keys().copied()));
     match meant.is_empty() {
         true => detail.to_owned(),

@@ -27,9 +27,9 @@ const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// one: after a network outage, a new attempt succeeds sooner than an old attempt's retransmitted
 /// SYN.
 const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of addresses tried in each round. Their attempts start [`ATTEMPT_STAGGER`] apart.
+/// Number of addresses tried in each round. Their attempts start [`DELAY_BETWEEN_ATTEMPTS`] apart.
 const ATTEMPTS_PER_ROUND: usize = 4;
-const ATTEMPT_STAGGER: Duration = Duration::from_millis(100);
+const DELAY_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are probed for a direct connection at a time.
 const CONCURRENT_PROBES_MAX: usize = 16;
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -131,7 +131,7 @@ impl MemberSearch {
                 () = sleep_until(self.next_round) => {
                     self.next_round = Instant::now() + CONNECT_ROUND_INTERVAL;
                     for (position, address) in (0..).zip(self.next_round_addresses(&mut candidates)) {
-                        attempts.push(self.connect_attempt(address, GuestPurpose::Follow, ATTEMPT_STAGGER * position, expelled.clone()));
+                        attempts.push(self.connect_attempt(address, GuestPurpose::Follow, DELAY_BETWEEN_ATTEMPTS * position, expelled.clone()));
                     }
                     continue;
                 }
@@ -142,7 +142,7 @@ impl MemberSearch {
                     reporter.set(None);
                     return Ok(connection);
                 }
-                Err(ConnectError::Ended(refusal)) => return Err(refusal),
+                Err(ConnectError::Ended(rejection)) => return Err(rejection),
                 Err(error) if self.seeds.contains(&address) => {
                     errors.insert(address.authority(), error)
                 }
@@ -244,7 +244,7 @@ enum ProbeResult {
 #[derive(Debug, Default)]
 pub(crate) struct HostProbes {
     /// Probe results, by `host:port`.
-    reach: HashMap<String, ProbeResult>,
+    results: HashMap<String, ProbeResult>,
     running: ConnectAttempts,
 }
 
@@ -252,15 +252,16 @@ impl HostProbes {
     /// Starts the probes that are due. The connected `member` is skipped.
     pub(crate) fn start(&mut self, search: &MemberSearch, mirror: &ClusterMirror, member: &str) {
         let now = Instant::now();
-        self.reach
+        self.results
             .retain(|_, reach| !matches!(reach, ProbeResult::Unreachable(until) if *until <= now));
         let hosts = mirror.guest_serving_members();
         for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
             let address = address_of(host.addr);
             if self.running.len() < CONCURRENT_PROBES_MAX
-                && !self.reach.contains_key(&address.authority())
+                && !self.results.contains_key(&address.authority())
             {
-                self.reach.insert(address.authority(), ProbeResult::Testing);
+                self.results
+                    .insert(address.authority(), ProbeResult::Testing);
                 let expelled = mirror.expelled.clone();
                 self.running.push(search.connect_attempt(
                     address,
@@ -281,7 +282,7 @@ impl HostProbes {
             Ok(connection) => ProbeResult::Host(connection.member),
             Err(_) => ProbeResult::Unreachable(Instant::now() + PROBE_RETRY_DELAY),
         };
-        self.reach.insert(address.authority(), reach);
+        self.results.insert(address.authority(), reach);
         Some(has_found)
     }
 
@@ -289,7 +290,7 @@ impl HostProbes {
     /// guests.
     pub(crate) fn direct_address(&self, mirror: &ClusterMirror, name: &str) -> Option<SocketAddr> {
         let host = mirror.guest_serving_member(name)?;
-        let reach = self.reach.get(&address_of(host.addr).authority())?;
+        let reach = self.results.get(&address_of(host.addr).authority())?;
         matches!(reach, ProbeResult::Host(found) if found == name).then_some(host.addr)
     }
 }

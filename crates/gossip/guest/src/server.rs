@@ -20,14 +20,15 @@ use traffic::{GuestCalls, HostTraffic};
 use crate::{
     delta_encoder::DeltaEncoder,
     messages::{
-        GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update, Welcome,
+        GuestInvitationInfo, GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT,
+        Update,
     },
 };
 
 /// Maximum number of connections. Further guests turn to other members.
 const CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most the agent's file descriptor limit divided by this number.
-const FILE_DESCRIPTOR_DIVISOR: usize = 4;
+const FD_LIMIT_SHARE_DIVISOR: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a report after which a guest counts as gone. It includes [`TRANSFER_TIMEOUT`],
@@ -55,14 +56,14 @@ impl GuestServer {
     /// Serves each guest that arrives on `guests_rx`, until that channel is closed.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
         let connections_max = CONNECTIONS_MAX
-            .min(sys::process::descriptors::open_files_limit() / FILE_DESCRIPTOR_DIVISOR);
+            .min(sys::process::descriptors::open_files_limit() / FD_LIMIT_SHARE_DIVISOR);
         let mut tasks = JoinSet::new();
         while let Some(incoming) = guests_rx.recv().await {
             while tasks.try_join_next().is_some() {}
-            let (server, has_room) = (self.clone(), tasks.len() < connections_max);
+            let (server, has_capacity) = (self.clone(), tasks.len() < connections_max);
             sys::task::spawn_in(&mut tasks, async move {
                 let guest = incoming.fingerprint();
-                if let Err(error) = server.handle_incoming_guest(incoming, has_room).await {
+                if let Err(error) = server.handle_incoming_guest(incoming, has_capacity).await {
                     debug!(guest = guest.to_short_hex(), %error, "the call of a guest has ended");
                 }
             });
@@ -70,24 +71,24 @@ impl GuestServer {
     }
 
     /// Whether the catalog of this host is complete and current.
-    fn is_current(&self) -> bool {
+    fn is_catalog_current(&self) -> bool {
         self.views_rx.borrow().is_routing && *self.is_current_rx.borrow()
     }
 
     async fn handle_incoming_guest(
         self,
         incoming: IncomingGuest,
-        has_room: bool,
+        has_capacity: bool,
     ) -> io::Result<()> {
-        let greeting = incoming.send_hello(&self.store, has_room && self.is_current());
-        let Some(mut connection) = timeout(HELLO_TIMEOUT, greeting).await?? else {
+        let hello = incoming.send_hello(&self.store, has_capacity && self.is_catalog_current());
+        let Some(mut connection) = timeout(HELLO_TIMEOUT, hello).await?? else {
             return Ok(());
         };
-        let refusal = Some(self.serve(&mut connection).await?);
+        let rejection = Some(self.serve(&mut connection).await?);
         send(
             &mut connection,
             &Update {
-                refusal,
+                refusal: rejection,
                 ..Update::default()
             },
         )
@@ -97,7 +98,7 @@ impl GuestServer {
     /// Looks up the guest, and checks that this host may still serve it.
     fn authorize(&self, guest: Fingerprint) -> Result<Guest, Rejection> {
         let guest = self.store.authorize_guest(guest)?;
-        self.is_current()
+        self.is_catalog_current()
             .then_some(guest)
             .ok_or(Rejection::NotServing)
     }
@@ -108,10 +109,10 @@ impl GuestServer {
             (self.store.subscribe(), self.gossip.members_changed());
         let guest = match self.authorize(connection.peer) {
             Ok(guest) => guest,
-            Err(refusal) => return Ok(refusal),
+            Err(rejection) => return Ok(rejection),
         };
         let traffic = self.traffic.for_guest(guest.name.clone());
-        let mut encoder = DeltaEncoder::new(Welcome {
+        let mut encoder = DeltaEncoder::new(GuestInvitationInfo {
             name: guest.name.clone(),
             until: guest.access.until,
             only: guest.access.only.clone(),
@@ -120,15 +121,15 @@ impl GuestServer {
         let (mut is_reply_due, mut heard) = (false, Instant::now());
         loop {
             // This also runs after each report, so the invitation's expiry needs no timer.
-            if let Err(refusal) = self.authorize(connection.peer) {
-                return Ok(refusal);
+            if let Err(rejection) = self.authorize(connection.peer) {
+                return Ok(rejection);
             }
             let view = self.views_rx.borrow_and_update().clone();
             let members = members_rx.borrow_and_update().clone();
-            let news = encoder.next_update(&view.catalog, &members, &view.host);
+            let update = encoder.next_update(&view.catalog, &members, &view.host);
             drop(view);
-            if is_reply_due || !news.is_empty() {
-                send(connection, &news).await?;
+            if is_reply_due || !update.is_empty() {
+                send(connection, &update).await?;
             }
             is_reply_due = false;
             tokio::select! {
@@ -161,6 +162,6 @@ impl GuestServer {
     }
 }
 
-async fn send(connection: &mut PeerConnection, news: &Update) -> io::Result<()> {
-    timeout(TRANSFER_TIMEOUT, connection.send(news)).await?
+async fn send(connection: &mut PeerConnection, update: &Update) -> io::Result<()> {
+    timeout(TRANSFER_TIMEOUT, connection.send(update)).await?
 }

@@ -36,7 +36,7 @@ pub struct GuestStatus {
 
 /// The addresses at which a guest reaches its member and other hosts, valid while it is connected
 /// to that member.
-pub(crate) struct MemberLink<'a> {
+pub(crate) struct GuestNetworkPaths<'a> {
     /// Name of the member.
     pub(crate) member: &'a str,
     /// Address at which the guest reaches the member.
@@ -53,14 +53,14 @@ pub struct GuestOutputs {
     /// The catalog, with routes keyed by the cluster's ports.
     pub views_tx: watch::Sender<Arc<View>>,
     /// The catalog, with routes keyed by local ports, for the proxy.
-    pub plane_views_tx: watch::Sender<Arc<View>>,
+    pub proxy_views_tx: watch::Sender<Arc<View>>,
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
     /// The readiness conditions that are still pending.
     pub pending_tx: watch::Sender<Vec<&'static str>>,
     /// The changes of instances.
     pub changes: SharedJournal<Change>,
-    pub(crate) intended_tx: watch::Sender<IntendedStatus>,
+    pub(crate) intended_tx: watch::Sender<VersionedGuestStatus>,
 }
 
 impl GuestOutputs {
@@ -69,9 +69,9 @@ impl GuestOutputs {
         let no_view = || watch::Sender::new(Arc::new(View::empty("", "")));
         Self {
             views_tx: no_view(),
-            plane_views_tx: no_view(),
+            proxy_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![View::PENDING_CATALOG_SYNC]),
+            pending_tx: watch::Sender::new(vec![View::PENDING_STEP_CATALOG_SYNC]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -88,7 +88,7 @@ impl GuestOutputs {
 
 /// A routes version number, and the status that the guest would have with those routes if all ports
 /// could be opened.
-pub(crate) type IntendedStatus = Option<(u64, GuestStatus)>;
+pub(crate) type VersionedGuestStatus = Option<(u64, GuestStatus)>;
 
 /// Derives a guest's routes, views and status from the cluster state that it has received, and
 /// publishes them.
@@ -111,9 +111,9 @@ impl GuestPublisher {
     pub fn new(line: &GuestJoinLine, forwards: Vec<PortForward>, outputs: GuestOutputs) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND_ADDRESS),
-            tunnel_keys: vec![line.pass_key()],
+            tunnel_keys: vec![line.member_auth_key()],
             tunnel_trust: TunnelTrust {
-                host_key: Some(line.host_key()),
+                host_key: Some(line.key_pair_seed()),
                 ..TunnelTrust::default()
             },
             is_private: true,
@@ -128,10 +128,10 @@ impl GuestPublisher {
         }
     }
 
-    pub(crate) fn publish(&mut self, mirror: &ClusterMirror, link: &MemberLink<'_>) {
+    pub(crate) fn publish(&mut self, mirror: &ClusterMirror, link: &GuestNetworkPaths<'_>) {
         self.version += 1;
-        let entrance = |host: &str| (link.direct)(host).unwrap_or(link.address);
-        let catalog = Arc::new(mirror.snapshot(self.version, entrance, Instant::now()));
+        let tunnel_address_of = |host: &str| (link.direct)(host).unwrap_or(link.address);
+        let catalog = Arc::new(mirror.snapshot(self.version, tunnel_address_of, Instant::now()));
         // Use the guest's real address, which instances see as their client's address. With the
         // loopback address, the guest's calls would seem to come from the instance's own host.
         self.host.address = Some(link.source);
@@ -163,7 +163,7 @@ impl GuestPublisher {
         };
         let outputs = &self.outputs;
         let routes = Arc::new(local);
-        outputs.plane_views_tx.send_replace(Arc::new(View {
+        outputs.proxy_views_tx.send_replace(Arc::new(View {
             routes,
             ..view.clone()
         }));
@@ -210,7 +210,7 @@ impl GuestPublisher {
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
-            .send_replace(vec![View::PENDING_CATALOG_SYNC]);
+            .send_replace(vec![View::PENDING_STEP_CATALOG_SYNC]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;
@@ -248,7 +248,7 @@ fn add_relay_fallbacks(routes: &mut Routes, member: SocketAddr) {
 /// Reader of the status of a guest.
 #[derive(Debug, Clone)]
 pub struct StatusReader {
-    intended_rx: watch::Receiver<IntendedStatus>,
+    intended_rx: watch::Receiver<VersionedGuestStatus>,
     plane_rx: watch::Receiver<Arc<PlaneStatus>>,
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use keys::{guest_connection::ConnectError, trust::Rejection};
-use net::interfaces::source_towards;
+use net::interfaces::source_address_for;
 use proxy::builtin::GuestTunnels;
 use tokio::{
     sync::mpsc,
@@ -20,14 +20,14 @@ use crate::{
     messages::{GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update},
     mirror::ClusterMirror,
     search::{GuestConnection, HostProbes, MemberSearch},
-    serving::{GuestPublisher, MemberLink},
+    serving::{GuestNetworkPaths, GuestPublisher},
 };
 
 /// How often to check for a clock jump or a network change. The checks send no traffic.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
-const SUSPEND_GAP_MIN: Duration = Duration::from_secs(3);
+const SUSPEND_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
 /// Timeout for a reply, on top of the time that connection setup took.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -37,9 +37,9 @@ pub struct Subscriber {
     /// Finds a member to connect to.
     pub search: MemberSearch,
     /// Publishes routes and views from the state that the member sends.
-    pub serving: GuestPublisher,
+    pub publisher: GuestPublisher,
     /// The tunnels of the guest's proxy.
-    pub paths: GuestTunnels,
+    pub tunnels: GuestTunnels,
     /// Traffic stats of the guest's local clients.
     pub traffic: HostTraffic,
     /// Traffic reports produced by `traffic`, to send to the member.
@@ -99,28 +99,28 @@ impl Subscriber {
     /// in effect between two connections.
     pub async fn run(mut self) -> Rejection {
         let mut mirror = None;
-        let mut are_paths_doubtful = false;
+        let mut must_recheck_tunnels = false;
         loop {
             let mut connection = match self.search.find(mirror.as_ref()).await {
                 Ok(connection) => connection,
-                Err(refusal) => return refusal,
+                Err(rejection) => return rejection,
             };
             // After a network failure, recheck the tunnels only once a member is reachable again.
             // Until then, the guest's old address might have come back with its connections intact.
-            if std::mem::take(&mut are_paths_doubtful) {
-                self.paths.recheck_connections();
+            if std::mem::take(&mut must_recheck_tunnels) {
+                self.tunnels.recheck_connections();
             }
-            let Err(loss) = self.follow_member(&mut connection, &mut mirror).await;
-            self.serving.mark_disconnected();
+            let Err(disconnect) = self.follow_member(&mut connection, &mut mirror).await;
+            self.publisher.mark_disconnected();
             let member = connection.member;
-            match loss {
-                DisconnectReason::Member(ConnectError::Ended(refusal)) => return refusal,
+            match disconnect {
+                DisconnectReason::Member(ConnectError::Ended(rejection)) => return rejection,
                 DisconnectReason::Member(error) => {
                     debug!(member, %error, "the member has ended the call");
                 }
                 DisconnectReason::Network(reason) => {
                     info!(member, reason, "looking for a member again");
-                    are_paths_doubtful = true;
+                    must_recheck_tunnels = true;
                 }
             }
         }
@@ -153,7 +153,7 @@ impl Subscriber {
             is_answered: true,
             open: Vec::new(),
         };
-        let (mut looks, mut looked) = (interval(CONNECTION_CHECK_INTERVAL), SystemTime::now());
+        let (mut looks, mut last_check) = (interval(CONNECTION_CHECK_INTERVAL), SystemTime::now());
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_changed = true;
         loop {
@@ -164,20 +164,20 @@ impl Subscriber {
             let mut report = None;
             tokio::select! {
                 biased;
-                news = connection.transport.receive() => {
-                    let news = check_rejection(news?)?;
+                update = connection.transport.receive() => {
+                    let update = check_rejection(update?)?;
                     reporting.is_answered = true;
-                    has_changed = !news.is_empty();
-                    mirror.apply(news);
+                    has_changed = !update.is_empty();
+                    mirror.apply(update);
                 }
                 Some(has_found) = probes.next() => has_changed = has_found,
                 Some(calls) = self.calls_rx.recv() => report = reporting.report_for(calls),
                 _ = looks.tick() => {
-                    check_connection(connection, &reporting, std::mem::replace(&mut looked, SystemTime::now()))?;
+                    check_connection(connection, &reporting, std::mem::replace(&mut last_check, SystemTime::now()))?;
                     if reporting.is_answered && reporting.sent.elapsed() >= REPORT_INTERVAL {
                         report = Some(GuestReport::default());
                         self.traffic.request_sample();
-                        self.paths.close_long_idle_connections();
+                        self.tunnels.close_long_idle_connections();
                         probes.start(&self.search, mirror, &connection.member);
                     }
                 }
@@ -199,20 +199,20 @@ impl Subscriber {
         connection: &GuestConnection,
         probes: &HostProbes,
     ) {
-        let link = MemberLink {
+        let link = GuestNetworkPaths {
             member: &connection.member,
             address: connection.address,
             source: connection.source,
             direct: &|host| probes.direct_address(mirror, host),
         };
-        self.serving.publish(mirror, &link);
+        self.publisher.publish(mirror, &link);
     }
 }
 
-fn check_rejection(mut news: Update) -> Result<Update, DisconnectReason> {
-    match news.refusal.take() {
-        Some(refusal) => Err(DisconnectReason::Member(refusal.into())),
-        None => Ok(news),
+fn check_rejection(mut update: Update) -> Result<Update, DisconnectReason> {
+    match update.refusal.take() {
+        Some(rejection) => Err(DisconnectReason::Member(rejection.into())),
+        None => Ok(update),
     }
 }
 
@@ -220,12 +220,15 @@ fn check_rejection(mut news: Update) -> Result<Update, DisconnectReason> {
 fn check_connection(
     connection: &GuestConnection,
     reporting: &ReportState,
-    looked: SystemTime,
+    last_check: SystemTime,
 ) -> Result<(), DisconnectReason> {
-    if looked.elapsed().is_ok_and(|pause| pause >= SUSPEND_GAP_MIN) {
+    if last_check
+        .elapsed()
+        .is_ok_and(|gap| gap >= SUSPEND_DETECTION_THRESHOLD)
+    {
         return Err(DisconnectReason::Network("this machine was asleep"));
     }
-    if source_towards(connection.address.ip()) != Some(connection.source) {
+    if source_address_for(connection.address.ip()) != Some(connection.source) {
         return Err(DisconnectReason::Network("the network has changed"));
     }
     if !reporting.is_answered && reporting.sent.elapsed() >= REPLY_TIMEOUT + connection.setup_time {

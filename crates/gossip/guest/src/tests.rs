@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use crate::{
     GuestOutputs, GuestPublisher, MemberPort, MemberService, PortState, StatusReader,
     delta_encoder::DeltaEncoder,
-    messages::{Update, Welcome},
+    messages::{GuestInvitationInfo, Update},
     mirror::ClusterMirror,
-    serving::MemberLink,
+    serving::GuestNetworkPaths,
 };
 
 const MEMBER: &str = "203.0.113.1:7946";
@@ -48,7 +48,7 @@ fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
         status: Status::Alive,
         weight: None,
         locality: None,
-        traits,
+        tags: traits,
     }
 }
 
@@ -65,7 +65,7 @@ struct Pair {
 
 impl Pair {
     fn new(only: &[&str], forwards: &str) -> Self {
-        let welcome = Welcome {
+        let welcome = GuestInvitationInfo {
             name: "guest-a".to_owned(),
             until: Timestamp::EPOCH,
             only: GuestScope(only.iter().map(|name| (*name).to_owned()).collect()),
@@ -73,7 +73,7 @@ impl Pair {
         };
         let outputs = GuestOutputs::new(1);
         let status_reader = outputs.status_reader(watch::channel(Arc::default()).1);
-        let plane_views_rx = outputs.plane_views_tx.subscribe();
+        let plane_views_rx = outputs.proxy_views_tx.subscribe();
         let forwards = forwards
             .split_whitespace()
             .map(|forward| forward.parse().unwrap());
@@ -103,7 +103,7 @@ impl Pair {
     }
 
     fn put(&mut self, record: Service) {
-        self.stamp = self.stamp.next();
+        self.stamp = self.stamp.next_nanosecond();
         let (updated, now) = (self.stamp, self.now());
         self.state
             .member_up(&record.hostname, ExpiryPolicy::Membership, now);
@@ -121,7 +121,7 @@ impl Pair {
         let text = serde_json::to_string(&news).unwrap();
         self.mirror
             .apply(serde_json::from_str::<Update>(&text).unwrap());
-        let link = MemberLink {
+        let link = GuestNetworkPaths {
             member: "member",
             address: MEMBER.parse().unwrap(),
             source: [192, 168, 1, 20].into(),
@@ -176,7 +176,7 @@ fn guest_gets_no_name_outside_its_invitation() {
 fn name_of_a_project_does_not_allow_the_images_of_a_vendor() {
     let mut pair = Pair::new(&["shop"], "shop/db shop/loki");
     pair.put(Service {
-        traits: Tags::default(),
+        tags: Tags::default(),
         ..instance("shop/loki", "far", &[(3100, 9100)])
     });
     assert!(!pair.send().contains("loki"));
@@ -253,7 +253,7 @@ fn next_member_replaces_the_whole_state() {
 fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     let mut pair = Pair::new(&["web"], "");
     let mut backup = instance("web", "near", &[(80, 9080)]);
-    backup.traits.set_backup();
+    backup.tags.set_backup();
     pair.put(backup);
     let host_in_use = |pair: &mut Pair| {
         assert!(!pair.send().contains("payroll"));
@@ -295,7 +295,7 @@ fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
     let states = Vec::from_iter(status.unwrap().ports.iter().map(|port| port.state));
     let (served, down) = (PortState::Served, PortState::Down);
     assert_eq!(states, [served, served, down, down]);
-    let view = outputs.plane_views_tx.borrow();
+    let view = outputs.proxy_views_tx.borrow();
     let routes = view.routes.by_port.iter();
     let ways = routes.map(|(port, route)| (*port, route.endpoints[0].address.port()));
     assert_eq!(Vec::from_iter(ways), [(25, 9025), (5432, 40000)]);

@@ -63,11 +63,11 @@ pub enum PeerHistoryResponse {
 pub fn respond(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,
-    question: PeerHistoryQuery,
+    query: PeerHistoryQuery,
 ) -> PeerHistoryResponse {
-    match question {
-        PeerHistoryQuery::History(question) => {
-            PeerHistoryResponse::History(question.matching_events(history))
+    match query {
+        PeerHistoryQuery::History(query) => {
+            PeerHistoryResponse::History(query.matching_events(history))
         }
         PeerHistoryQuery::Failure { host, id } => {
             PeerHistoryResponse::Failure(last_failure(history, checks_rx, &host, &id))
@@ -108,14 +108,10 @@ pub struct ClusterHistory {
 
 impl ClusterHistory {
     /// Queries all agents for their events.
-    pub async fn collect(
-        &self,
-        snapshot: &Snapshot,
-        question: &HistoryQuery,
-    ) -> CollectedHistories {
+    pub async fn collect(&self, snapshot: &Snapshot, query: &HistoryQuery) -> CollectedHistories {
         let own = HostHistory {
             from: snapshot.hostname.to_string(),
-            events: question.matching_events(&self.own),
+            events: query.matching_events(&self.own),
         };
         let members = self.gossip.as_ref().map(Handle::members);
         let mut members = members.unwrap_or_default();
@@ -125,11 +121,11 @@ impl ClusterHistory {
             reports: vec![own],
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
         };
-        let request = PeerHistoryQuery::History(question.clone());
-        for (Member { name: from, .. }, answer) in
+        let request = PeerHistoryQuery::History(query.clone());
+        for (Member { name: from, .. }, response) in
             self.query_agents(snapshot, members, &request).await
         {
-            match answer {
+            match response {
                 Ok(PeerHistoryResponse::History(events)) => {
                     collected.reports.push(HostHistory { from, events });
                 }
@@ -154,9 +150,9 @@ impl ClusterHistory {
         }
         let member = self.gossip.as_ref()?.member(host)?;
         let (host, id) = (host.clone(), id.clone());
-        let question = PeerHistoryQuery::Failure { host, id };
+        let query = PeerHistoryQuery::Failure { host, id };
         match self
-            .query_agents(snapshot, vec![member], &question)
+            .query_agents(snapshot, vec![member], &query)
             .await
             .pop()?
         {
@@ -169,11 +165,11 @@ impl ClusterHistory {
         &self,
         snapshot: &Snapshot,
         members: Vec<Member>,
-        question: &PeerHistoryQuery,
+        query: &PeerHistoryQuery,
     ) -> Vec<(Member, Result<PeerHistoryResponse, JoinError>)> {
         match &self.gossip {
             Some(gossip) => {
-                peer_query::query_members(gossip, &snapshot.hostname, members, question).await
+                peer_query::query_members(gossip, &snapshot.hostname, members, query).await
             }
             None => Vec::new(),
         }
@@ -183,14 +179,14 @@ impl ClusterHistory {
 #[cfg(test)]
 mod tests {
     use catalog::Status;
-    use health::{CheckEvidence, CheckStatus};
+    use health::{CheckResultReport, CheckStatus};
     use tokio::time::Instant;
 
     use super::*;
     use crate::event::tests::{at, event, with_reason};
 
     fn checks(healthy: bool) -> CheckStatuses {
-        let last = CheckEvidence {
+        let last = CheckResultReport {
             verdict: String::new(),
             healthy,
             at: at(9).to_string(),
@@ -223,36 +219,28 @@ mod tests {
     fn agents_answer_with_the_latest_failed_check() {
         let failed = event("b", "1", 5, Status::Unhealthy);
         let history = History::from_events([with_reason(failed, "connection refused")], at(9));
-        let question = r#"{"failure":{"host":"b","id":"1"}}"#;
+        let query = r#"{"failure":{"host":"b","id":"1"}}"#;
         for (healthy, evidence) in [
             (false, "status 503: wrong password for orders-db"),
             (true, "connection refused"),
         ] {
             let checks_rx = watch::channel(checks(healthy)).1;
-            let answer = respond(
-                &history,
-                &checks_rx,
-                serde_json::from_str(question).unwrap(),
-            );
+            let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
             assert_eq!(
-                sys::json::encode_text(&answer),
+                sys::json::encode_text(&response),
                 format!(r#"{{"failure":"{evidence}"}}"#)
             );
         }
-        let question = r#"{"history":{"service":null,"since":9}}"#;
+        let query = r#"{"history":{"service":null,"since":9}}"#;
         let checks_rx = watch::channel(CheckStatuses::default()).1;
-        let answer = respond(
-            &history,
-            &checks_rx,
-            serde_json::from_str(question).unwrap(),
-        );
-        assert_eq!(sys::json::encode_text(&answer), r#"{"history":[]}"#);
+        let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
+        assert_eq!(sys::json::encode_text(&response), r#"{"history":[]}"#);
     }
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
-        assert_messages_survive::<PeerHistoryQuery>(gossip_messages("history-question"));
-        assert_messages_survive::<PeerHistoryResponse>(gossip_messages("history-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+        assert_messages_round_trip::<PeerHistoryQuery>(gossip_messages("history-question"));
+        assert_messages_round_trip::<PeerHistoryResponse>(gossip_messages("history-answer"));
     }
 }

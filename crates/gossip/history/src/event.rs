@@ -18,7 +18,7 @@ pub struct Event {
     pub host: String,
     /// The kind of event, and its details.
     #[serde(flatten)]
-    pub incident: Incident,
+    pub incident: EventKind,
     /// Time from the event until the observing agent knew it, in microseconds; `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay_us: Option<u64>,
@@ -27,7 +27,8 @@ pub struct Event {
 /// The kind of a history event, with the details specific to that kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Incident {
+#[schemars(rename = "Incident")]
+pub enum EventKind {
     /// An instance has changed, or is new.
     Instance {
         /// Name of the instance's service.
@@ -115,7 +116,7 @@ impl Event {
         Self {
             at: service.updated,
             host: service.hostname.clone(),
-            incident: Incident::Instance {
+            incident: EventKind::Instance {
                 service: service.name.clone(),
                 id: service.id.clone(),
                 version: version.unwrap_or_default().to_owned(),
@@ -133,7 +134,7 @@ impl Event {
         Self {
             at,
             host: name.to_owned(),
-            incident: Incident::Host { state },
+            incident: EventKind::Host { state },
             delay_us: None,
         }
     }
@@ -141,8 +142,8 @@ impl Event {
     /// The ID of the instance, if the event is about one.
     pub fn instance_id(&self) -> Option<&str> {
         match &self.incident {
-            Incident::Instance { id, .. } => Some(id),
-            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,
+            EventKind::Instance { id, .. } => Some(id),
+            EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => None,
         }
     }
 }
@@ -176,7 +177,7 @@ pub(crate) mod tests {
             status,
             weight: None,
             locality: None,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
         }
     }
 
@@ -202,7 +203,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn with_reason(mut event: Event, evidence: &str) -> Event {
-        if let Incident::Instance { reason, .. } = &mut event.incident {
+        if let EventKind::Instance { reason, .. } = &mut event.incident {
             *reason = Some(evidence.into());
         }
         event

@@ -13,7 +13,7 @@ const HISTORY_FILE: StateFile = StateFile {
     // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
     kind: RetentionPolicy::Plain,
-    loss_effect: "the history of the agent lacks earlier events",
+    consequence_if_lost: "the history of the agent lacks earlier events",
 };
 /// Maximum number of lines in the history file, including those of expired events.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(HISTORY_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(HISTORY_FILE, |directory| {
             let events = load(directory);
             let began = events[0].at;
             write(directory, &History::from_events(events, began), None).unwrap();

@@ -22,7 +22,7 @@ mod recorder;
 mod store;
 
 pub use self::{
-    event::{Event, HostState, Incident, RosterAction},
+    event::{Event, EventKind, HostState, RosterAction},
     recorder::Recorder,
     store::{EVENT_RETENTION, History},
 };

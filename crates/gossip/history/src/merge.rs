@@ -12,11 +12,11 @@ use catalog::{Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::event::{Event, Incident};
+use super::event::{Event, EventKind};
 
 /// Agents notice the loss of a host at different times. Observations within this window count as
 /// one event, unless the same agent notices it twice.
-const SAME_HOST_EVENT_WINDOW: Duration = Duration::from_secs(60);
+const HOST_EVENT_MERGE_WINDOW: Duration = Duration::from_secs(60);
 
 /// An event of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -26,12 +26,13 @@ pub struct ClusterEvent {
     #[serde(flatten)]
     pub event: Event,
     /// How long the event took to reach all agents; null if no agent has observed it.
-    pub reached: Option<Reached>,
+    pub reached: Option<EventPropagation>,
 }
 
 /// How long an event took to reach all agents that observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Reached {
+#[schemars(rename = "Reached")]
+pub struct EventPropagation {
     /// Number of agents that have observed the event.
     pub hosts: usize,
     /// The last agent to observe the event.
@@ -72,7 +73,7 @@ pub fn merge(
             let Some((key, delay_us)) = event_key_and_delay(event, &losses) else {
                 continue;
             };
-            let reached = delay_us.map(|delay_us| Reached {
+            let reached = delay_us.map(|delay_us| EventPropagation {
                 hosts: 1,
                 last: report.from.clone(),
                 delay_us,
@@ -104,14 +105,14 @@ pub fn merge(
 
 impl ClusterEvent {
     /// Merges one agent's observation of this event into it.
-    fn add(&mut self, event: &Event, reached: Option<Reached>) {
+    fn add(&mut self, event: &Event, reached: Option<EventPropagation>) {
         self.event.at = self.event.at.min(event.at);
-        if let Incident::Instance {
+        if let EventKind::Instance {
             reason,
             address_changes,
             ..
         } = &mut self.event.incident
-            && let Incident::Instance {
+            && let EventKind::Instance {
                 reason: other_reason,
                 address_changes: other_changes,
                 ..
@@ -129,7 +130,7 @@ impl ClusterEvent {
             (Some(a), Some(b)) => {
                 let hosts = a.hosts + b.hosts;
                 let last = if a.delay_us >= b.delay_us { a } else { b };
-                Some(Reached { hosts, ..last })
+                Some(EventPropagation { hosts, ..last })
             }
             (a, b) => a.or(b),
         };
@@ -144,7 +145,7 @@ fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
     let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
         for event in &report.events {
-            if let Incident::Host { state } = event.incident {
+            if let EventKind::Host { state } = event.incident {
                 let times = observed.entry((event.host.clone(), state as u8));
                 times.or_default().push((event.at, &report.from));
             }
@@ -163,7 +164,7 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
     let mut observers = BTreeSet::new();
     for (at, observer) in observed {
         let first = firsts.last();
-        let is_first = first.is_none_or(|first| at.since(*first) > SAME_HOST_EVENT_WINDOW);
+        let is_first = first.is_none_or(|first| at.since(*first) > HOST_EVENT_MERGE_WINDOW);
         if is_first || observers.contains(observer) {
             observers.clear();
             firsts.push(at);
@@ -177,7 +178,7 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
 /// a host's state, that time counts from the first observation.
 fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
-        Incident::Instance {
+        EventKind::Instance {
             id,
             status,
             previous,
@@ -191,7 +192,7 @@ fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(Event
                 EventKey::Instance(event.at, event.host.clone(), id.clone(), status.as_wire());
             (!is_derived).then_some((key, event.delay_us))
         }
-        Incident::Host { state } => {
+        EventKind::Host { state } => {
             let times = losses.get(&(event.host.clone(), *state as u8))?;
             let number = times.partition_point(|first| *first <= event.at);
             let first = times.get(number.checked_sub(1)?)?;
@@ -199,8 +200,8 @@ fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(Event
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
         // Events about data homes come from the homes table, so no agent's history has them.
-        Incident::Home { .. } => None,
-        Incident::Roster { action, .. } => Some((
+        EventKind::Home { .. } => None,
+        EventKind::Roster { action, .. } => Some((
             EventKey::Roster(event.at, event.host.clone(), *action as u8),
             None,
         )),
@@ -236,7 +237,7 @@ mod tests {
         assert_eq!(merged.len(), 2);
         assert_eq!(merged[0].event.at, at(3));
         assert_eq!(merged[1].event.incident, own.incident);
-        let reached = Reached {
+        let reached = EventPropagation {
             hosts: 3,
             last: "c".into(),
             delay_us: 12_000,

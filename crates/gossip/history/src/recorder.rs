@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration, time::SystemTime};
 
 use catalog::{Change, Status, Timestamp};
 use cluster_state::state_machine::MemberChange;
-use health::{CheckEvidence, CheckStatuses};
+use health::{CheckResultReport, CheckStatuses};
 use memberlist::NodeState;
 use routes::{View, wait_for_routing};
 use sys::{
@@ -41,7 +41,7 @@ pub(super) fn check_failure_text(checks: &CheckStatuses, id: &str) -> Option<Str
 }
 
 /// Formats a failed check as one line: its summary, followed by its output.
-fn evidence_text(evidence: &CheckEvidence) -> String {
+fn evidence_text(evidence: &CheckResultReport) -> String {
     let output = evidence.output.lines().map(str::trim);
     let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
     match output.join(" ") {
@@ -80,7 +80,7 @@ impl Recorder {
         self.changes.skip_unread();
         self.members.skip_unread();
         let snapshot = self.views_rx.borrow().catalog.clone();
-        for event in history.missed_events(&snapshot, now()) {
+        for event in history.events_missed_while_down(&snapshot, now()) {
             history.add(event, now());
             write_due = Some(Instant::now() + WRITE_DELAY);
         }

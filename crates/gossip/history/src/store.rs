@@ -8,7 +8,7 @@ use std::{
 use catalog::{Snapshot, Status, Timestamp};
 use sys::journal::Journal;
 
-use crate::{Event, Incident};
+use crate::{Event, EventKind};
 
 /// Time for which events are kept.
 pub const EVENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -53,7 +53,7 @@ impl History {
         events_max: usize,
     ) -> Vec<Arc<Event>> {
         let is_wanted = |event: &&Arc<Event>| match (&event.incident, service) {
-            (Incident::Instance { service, .. }, Some(wanted)) if service != wanted => false,
+            (EventKind::Instance { service, .. }, Some(wanted)) if service != wanted => false,
             _ => event.at >= since,
         };
         let journal = self.journal();
@@ -71,7 +71,11 @@ impl History {
     /// Returns events for the changes that happened while this agent was not running. An instance
     /// in `snapshot` gets one if its record is newer than every recorded event, and its status
     /// differs from the last recorded one.
-    pub(super) fn missed_events(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
+    pub(super) fn events_missed_while_down(
+        &self,
+        snapshot: &Snapshot,
+        now: Timestamp,
+    ) -> Vec<Event> {
         let Some(newest) = self.journal().entries().map(|event| event.at).max() else {
             return Vec::new();
         };
@@ -113,8 +117,8 @@ impl History {
         let mut events =
             events.filter(|event| event.host == host && event.instance_id() == Some(id));
         events.find_map(|event| match &event.incident {
-            Incident::Instance { status, reason, .. } => pick(*status, reason),
-            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,
+            EventKind::Instance { status, reason, .. } => pick(*status, reason),
+            EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => None,
         })
     }
 }
@@ -172,17 +176,18 @@ mod tests {
         }
         let stored = [("same", Alive), ("fell", Alive), ("back", Tombstone)];
         let stored = stored.map(|(id, status)| event("b", id, 20, status));
-        let missed = History::from_events(stored, at(100)).missed_events(state.snapshot(), at(100));
+        let missed = History::from_events(stored, at(100))
+            .events_missed_while_down(state.snapshot(), at(100));
         let missed = missed.iter().map(|event| match &event.incident {
-            Incident::Instance { id, previous, .. } => (&**id, *previous),
-            Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => {
+            EventKind::Instance { id, previous, .. } => (&**id, *previous),
+            EventKind::Host { .. } | EventKind::Roster { .. } | EventKind::Home { .. } => {
                 panic!("{event:?}")
             }
         });
         let expected = [("fell", Alive), ("new", Unknown), ("back", Unknown)];
         assert_eq!(Vec::from_iter(missed), expected);
         assert_eq!(
-            History::default().missed_events(state.snapshot(), at(100)),
+            History::default().events_missed_while_down(state.snapshot(), at(100)),
             []
         );
     }

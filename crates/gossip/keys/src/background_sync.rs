@@ -43,18 +43,18 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 /// dead members that one member contacts per retry.
 const DEAD_MEMBER_FANOUT: usize = 3;
 /// Interval between checks for dead members while membership is stable.
-const DEAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const DEAD_MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of members to which each host forwards an urgent update.
 const URGENT_UPDATE_FANOUT: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
-const EXPULSION_ABANDONED_AFTER: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
+const EXPULSION_STALL_TIMEOUT: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Keeps this agent's keys and roster up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
-        sync_with_dead(&store, &gossip),
+        sync_with_dead_members(&store, &gossip),
         spread_urgent_updates(&store),
         complete_expulsions(&store),
     );
@@ -83,7 +83,7 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
         if members_needing_exchange(store).is_empty() {
             retries.reset();
         } else {
-            retry = Some(retries.next_deadline());
+            retry = Some(retries.start_next_delay());
         }
     }
 }
@@ -91,8 +91,8 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
 /// Returns the members that need an exchange: those with a host key whose last exchange failed, or
 /// whose announced name and key are not in the roster.
 fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
-    let (trust, mut members) = (store.trust(), store.peers());
-    let missed = store.members_with_missed_exchanges(&members);
+    let (trust, mut members) = (store.trust_state(), store.peers());
+    let missed = store.members_with_failed_exchanges(&members);
     members.retain(|member| {
         let Some(fingerprint) = member_meta::host_key(&member.meta) else {
             return false;
@@ -128,19 +128,19 @@ async fn refresh_last_seen_days(store: &Arc<KeyStore>) {
     .await;
 }
 
-async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
+async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.members_changed();
     let mut retries = RETRY_BACKOFF;
     loop {
         sleep(MEMBERSHIP_CHANGE_DELAY).await;
         let member_count = members_rx.borrow_and_update().len();
-        let (trust, mut dead) = (store.trust(), gossip.lost_members().await);
+        let (trust, mut dead) = (store.trust_state(), gossip.lost_members().await);
         dead.retain(|lost| !lost.has_left && trust.roster.has_host_named(&lost.name));
         if dead.is_empty() {
             retries.reset();
             // Wake up periodically, because the agent may later restore dead members from its
             // previous run, and that does not trigger a membership change.
-            let _ = timeout(DEAD_CHECK_INTERVAL, members_rx.changed()).await;
+            let _ = timeout(DEAD_MEMBER_CHECK_INTERVAL, members_rx.changed()).await;
             continue;
         }
         let share = (DEAD_MEMBER_FANOUT as f64 / member_count as f64).min(1.0);
@@ -161,13 +161,13 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
             }
         });
         join_all(exchanges).await;
-        tokio::time::sleep_until(retries.next_deadline()).await;
+        tokio::time::sleep_until(retries.start_next_delay()).await;
     }
 }
 
 /// Whether a change must spread at once, because members without it would lose contact with this
 /// host or keep serving an expelled host or guest.
-fn is_urgent(before: &TrustState, after: &TrustState) -> bool {
+fn is_urgent_change(before: &TrustState, after: &TrustState) -> bool {
     let mut known = before.document.keys();
     let expelled_guests = |trust: &TrustState| {
         let guests = trust.roster.guests.values();
@@ -183,7 +183,7 @@ async fn spread_urgent_updates(store: &Arc<KeyStore>) {
     let mut before = trust_rx.borrow_and_update().clone();
     while trust_rx.changed().await.is_ok() {
         let after = trust_rx.borrow_and_update().clone();
-        if is_urgent(&before, &after) {
+        if is_urgent_change(&before, &after) {
             let chosen = Vec::from_iter(
                 store
                     .peers()
@@ -208,7 +208,7 @@ async fn complete_expulsions(store: &Arc<KeyStore>) {
         let document = store.key_document();
         // Randomised, so that usually only one agent takes over.
         let deadline =
-            Instant::now() + EXPULSION_ABANDONED_AFTER.mul_f64(1.0 + rand::random::<f64>());
+            Instant::now() + EXPULSION_STALL_TIMEOUT.mul_f64(1.0 + rand::random::<f64>());
         let step = trust_rx.wait_for(|trust| trust.document != document);
         let is_abandoned = tokio::time::timeout_at(deadline, step).await.is_err();
         if is_abandoned {

@@ -21,7 +21,7 @@ use crate::{
     roster::{
         EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
     },
-    rotation::{self, ChangeError, ChangeReport, KeyChange, KeyProblem},
+    rotation::{self, ChangeError, KeyChange, KeyChangeOutcome, KeyProblem},
     store::{KeyStore, NotMemberError},
 };
 
@@ -29,7 +29,7 @@ use crate::{
 const FINGERPRINT_PREFIX_DIGITS_MIN: usize = 8;
 /// How long `invite` waits for other members to learn of the invitation. The join line works even
 /// if they do not.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+const ROSTER_SHARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error of a command. Nothing has changed, unless it is [`Self::Change`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -105,7 +105,7 @@ pub struct ExpulsionReport {
     /// Fingerprints of the expelled host's key pairs.
     pub fingerprints: BTreeSet<Fingerprint>,
     /// Result of the key rotation.
-    pub change: ChangeReport,
+    pub change: KeyChangeOutcome,
     /// Hosts that are currently offline and get the new key when they return.
     pub offline_hosts: BTreeSet<String>,
     /// Number of open invitations that the expulsion cancelled.
@@ -237,7 +237,7 @@ async fn share_roster_with_members(store: &Arc<KeyStore>) {
             .await;
     });
     // An unresponsive member must not delay the command's output.
-    let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, announced).await;
+    let _ = tokio::time::timeout(ROSTER_SHARE_TIMEOUT, announced).await;
 }
 
 fn count_open_invitations(roster: &Roster) -> usize {
@@ -264,21 +264,26 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
 /// If the host is unknown, or a member does not support expulsions.
 pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
     require_member(store).await?;
-    if let Some(target) = ExpelTarget::find_guest(subject, &store.trust().roster) {
+    if let Some(target) = ExpelTarget::find_guest(subject, &store.trust_state().roster) {
         return expel_guest(store, target).await;
     }
-    if store.key_document().protection != EncryptionMode::Private {
+    if store.key_document().encryption_mode != EncryptionMode::Private {
         return Err(CommandError::PlainText);
     }
     let members = store.peers();
     let unable = members.iter().filter(|member| lacks_host_key(member));
-    reject_if_any(unable, CommandError::UnsupportedByMembers)?;
-    let census = collect_member_rosters(store, subject, &members).await?;
+    fail_if_any_member(unable, CommandError::UnsupportedByMembers)?;
+    let unreached = collect_member_rosters(store, subject, &members).await?;
     // Check again: the other members' rosters may have revealed that this host is itself expelled.
     require_member(store).await?;
 
-    let target = ExpelTarget::find(subject, &store.trust().roster, &members, &census.absent);
-    let target = target.ok_or_else(|| unknown_host_error(store, subject, &census.absent))?;
+    let target = ExpelTarget::find(
+        subject,
+        &store.trust_state().roster,
+        &members,
+        &unreached.absent,
+    );
+    let target = target.ok_or_else(|| unknown_host_error(store, subject, &unreached.absent))?;
     if target.fingerprints.contains(&store.identity().fingerprint)
         && target.name == store.identity().name
     {
@@ -289,12 +294,12 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         .map(memberlist::Handle::members)
         .unwrap_or_default();
     let shares_key = |member: &&Member| member.name != target.name && target.is_key_of(member);
-    reject_if_any(
+    fail_if_any_member(
         all_members.iter().filter(shares_key),
         CommandError::SharedKey,
     )?;
 
-    let trust = store.trust();
+    let trust = store.trust_state();
     let guests = trust.roster.guests.values().filter(|guest| {
         guest.is_valid(now()) && target.fingerprints.contains(&guest.made.fingerprint)
     });
@@ -303,8 +308,9 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         true => 0,
         false => record_expulsion(store, &target, all_members).await?,
     };
-    let mut change = rotation::change_keys(store, KeyChange::Expel, &census.silent).await?;
-    let away = classify_absent_hosts(&store.trust().roster, &mut change);
+    let mut change =
+        rotation::change_keys(store, KeyChange::Expel, &unreached.unresponsive).await?;
+    let away = classify_absent_hosts(&store.trust_state().roster, &mut change);
     Ok(ExpulsionReport {
         host: target.name,
         fingerprints: target.fingerprints,
@@ -352,7 +358,7 @@ async fn expel_guest(
     })
 }
 
-fn reject_if_any<'a>(
+fn fail_if_any_member<'a>(
     members: impl Iterator<Item = &'a Member>,
     error: fn(String) -> CommandError,
 ) -> Result<(), CommandError> {
@@ -366,7 +372,7 @@ fn reject_if_any<'a>(
 /// Names of the hosts whose rosters could not be collected before an expulsion.
 struct UnreachedHosts {
     /// Members that did not respond.
-    silent: BTreeSet<String>,
+    unresponsive: BTreeSet<String>,
     /// Hosts that at least one member reports as failed or left.
     absent: BTreeSet<String>,
 }
@@ -378,8 +384,8 @@ async fn collect_member_rosters(
     subject: &str,
     members: &[Member],
 ) -> Result<UnreachedHosts, CommandError> {
-    let mut census = UnreachedHosts {
-        silent: BTreeSet::new(),
+    let mut unreached = UnreachedHosts {
+        unresponsive: BTreeSet::new(),
         absent: store.absent_members().await,
     };
     let is_subject = |member: &Member| {
@@ -394,15 +400,15 @@ async fn collect_member_rosters(
         .await
     {
         match outcome {
-            Ok(ExchangeOutcome::Synced(holding)) => census.absent.extend(holding.absent),
+            Ok(ExchangeOutcome::Synced(holding)) => unreached.absent.extend(holding.absent),
             Ok(ExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
             Err(_) => {
-                census.silent.insert(member.name);
+                unreached.unresponsive.insert(member.name);
             }
         }
     }
-    reject_if_any(with_own_keys.iter(), CommandError::UnsupportedByMembers)?;
-    Ok(census)
+    fail_if_any_member(with_own_keys.iter(), CommandError::UnsupportedByMembers)?;
+    Ok(unreached)
 }
 
 fn is_fingerprint_prefix(text: &str, fingerprint: Fingerprint) -> bool {
@@ -410,7 +416,7 @@ fn is_fingerprint_prefix(text: &str, fingerprint: Fingerprint) -> bool {
 }
 
 fn unknown_host_error(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
-    let trust = store.trust();
+    let trust = store.trust_state();
     let enrolled = trust.roster.hosts.values().map(|host| &host.name);
     let guests = trust.roster.guests.values().map(|guest| &guest.name);
     let names = Vec::from_iter(enrolled.chain(absent).chain(guests).cloned());
@@ -522,7 +528,7 @@ async fn record_expulsion(
 
 /// Returns the offline hosts that get the new key when they return. Offline hosts that are not in
 /// the roster stay in the report, marked as locked out.
-fn classify_absent_hosts(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
+fn classify_absent_hosts(roster: &Roster, report: &mut KeyChangeOutcome) -> BTreeSet<String> {
     let problems = &mut report.problems;
     problems
         .retain(|name, problem| *problem != KeyProblem::Offline || !roster.has_host_named(name));

@@ -41,10 +41,10 @@ pub enum ConnectError {
 
 impl From<Rejection> for ConnectError {
     /// Classifies a rejection from an authenticated member.
-    fn from(refusal: Rejection) -> Self {
-        match refusal {
-            Rejection::Expired(_) | Rejection::GuestExpelled(_) => Self::Ended(refusal),
-            _ => Self::Refused(refusal),
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Expired(_) | Rejection::GuestExpelled(_) => Self::Ended(rejection),
+            _ => Self::Refused(rejection),
         }
     }
 }
@@ -56,8 +56,8 @@ impl GuestClient {
     /// If the TLS library rejects a setting.
     pub fn new(line: &GuestJoinLine) -> io::Result<Self> {
         Ok(Self {
-            own: HostIdentity::new("", &line.host_key(), "", "")?,
-            pass_key: line.pass_key(),
+            own: HostIdentity::new("", &line.key_pair_seed(), "", "")?,
+            pass_key: line.member_auth_key(),
         })
     }
 
@@ -76,11 +76,11 @@ impl GuestClient {
         if expelled.contains(&connection.peer) {
             return Err(ConnectError::Refused(Rejection::NotServing));
         }
-        let greeting = Hello {
+        let hello = Hello {
             guest: Some(purpose),
             ..Hello::default()
         };
-        connection.send(&greeting).await?;
+        connection.send(&hello).await?;
         let (theirs, peer) = connection.receive_hello().await?;
         // Authenticate the peer before believing its rejection: an untrusted host must not be able
         // to make the guest give up.
@@ -88,7 +88,7 @@ impl GuestClient {
             return Err(ConnectError::Refused(Rejection::UnknownGuest));
         }
         match theirs.refusal {
-            Some(refusal) => Err(refusal.into()),
+            Some(rejection) => Err(rejection.into()),
             None => Ok((connection, peer.name)),
         }
     }
@@ -101,7 +101,7 @@ pub struct IncomingGuest {
     pub(crate) purpose: GuestPurpose,
     /// Connection permit, held so that unauthenticated clients count against the connection limits
     /// of the gossip port.
-    pub(crate) _turn: ConnectionPermit,
+    pub(crate) _permit: ConnectionPermit,
 }
 
 impl IncomingGuest {
@@ -120,12 +120,12 @@ impl IncomingGuest {
         store: &KeyStore,
         is_serving: bool,
     ) -> io::Result<Option<PeerConnection>> {
-        let (trust, own) = (store.trust(), store.identity());
-        let greeting = match trust.roster.guests.get(&self.connection.peer) {
+        let (trust, own) = (store.trust_state(), store.identity());
+        let hello = match trust.roster.guests.get(&self.connection.peer) {
             Some(guest) => Hello {
                 refusal: match store.authorize_guest(self.connection.peer) {
                     Ok(_) => (!is_serving).then_some(Rejection::NotServing),
-                    Err(refusal) => Some(refusal),
+                    Err(rejection) => Some(rejection),
                 },
                 ..own.hello(vec![GossipKeyProof::new(
                     &guest.access.key,
@@ -137,8 +137,8 @@ impl IncomingGuest {
                 ..Hello::default()
             },
         };
-        self.connection.send(&greeting).await?;
-        let goes_on = greeting.refusal.is_none() && self.purpose == GuestPurpose::Follow;
+        self.connection.send(&hello).await?;
+        let goes_on = hello.refusal.is_none() && self.purpose == GuestPurpose::Follow;
         Ok(goes_on.then_some(self.connection))
     }
 }
@@ -152,6 +152,8 @@ impl KeyStore {
         // An expelled host gets no updates, so it would not know if the guest was revoked.
         self.require_membership()
             .map_err(|_| Rejection::NotServing)?;
-        self.trust().authorize_guest(fingerprint, now()).cloned()
+        self.trust_state()
+            .authorize_guest(fingerprint, now())
+            .cloned()
     }
 }

@@ -68,18 +68,18 @@ impl GuestJoinLine {
     }
 
     /// Returns the seed of the guest's key pair.
-    pub fn host_key(&self) -> TunnelKey {
+    pub fn key_pair_seed(&self) -> TunnelKey {
         self.derive_subkey(b"guest's pair")
     }
 
     /// Returns the fingerprint of the guest's key pair.
     pub fn fingerprint(&self) -> Fingerprint {
-        KeyPair::new(&self.host_key()).fingerprint
+        KeyPair::new(&self.key_pair_seed()).fingerprint
     }
 
     /// Returns the key with which members authenticate to this guest; see
     /// [`catalog::GuestAccess::key`].
-    pub fn pass_key(&self) -> TunnelKey {
+    pub fn member_auth_key(&self) -> TunnelKey {
         self.derive_subkey(b"members' passes")
     }
 
@@ -114,11 +114,11 @@ mod tests {
             cluster_name: String::new(),
             seeds: Vec::new(),
         };
-        let pass_key = net::host_key::fingerprint_of(&line.pass_key().0);
+        let pass_key = net::host_key::fingerprint_of(&line.member_auth_key().0);
         assert_eq!(
             [line.fingerprint(), pass_key].map(Fingerprint::to_short_hex),
             ["4e4aabd7416e", "5c994b548b43"]
         );
-        assert_ne!(line.host_key(), line.pass_key());
+        assert_ne!(line.key_pair_seed(), line.member_auth_key());
     }
 }

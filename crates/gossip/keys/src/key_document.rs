@@ -68,7 +68,7 @@ pub struct KeyDocument {
     /// Number of changes to this document since the cluster was created.
     pub revision: u64,
     /// Whether gossip is encrypted, and whether plain text is accepted.
-    pub protection: EncryptionMode,
+    pub encryption_mode: EncryptionMode,
     /// The primary key, which encrypts outgoing gossip.
     key: Key,
     /// New key that is being distributed, but is not used for encryption yet.
@@ -91,7 +91,7 @@ impl KeyDocument {
     pub fn new(key: Key, is_open: bool) -> Self {
         Self {
             revision: 0,
-            protection: if is_open {
+            encryption_mode: if is_open {
                 EncryptionMode::Open
             } else {
                 EncryptionMode::Private
@@ -137,13 +137,13 @@ impl KeyDocument {
     }
 
     /// Whether gossip in plain text is rejected.
-    pub fn verifies_incoming(&self) -> bool {
-        self.protection == EncryptionMode::Private
+    pub fn rejects_plaintext(&self) -> bool {
+        self.encryption_mode == EncryptionMode::Private
     }
 
     /// Whether gossip is sent encrypted.
-    pub fn verifies_outgoing(&self) -> bool {
-        self.protection != EncryptionMode::Open
+    pub fn encrypts_outgoing(&self) -> bool {
+        self.encryption_mode != EncryptionMode::Open
     }
 
     /// Whether this document should replace `other`. All hosts pick the same winner among
@@ -155,8 +155,10 @@ impl KeyDocument {
     }
 
     /// Whether a key rotation is unfinished, or gossip in plain text is still accepted.
-    pub fn is_changing(&self) -> bool {
-        self.has_next_key() || self.has_old_keys() || self.protection != EncryptionMode::Private
+    pub fn has_unfinished_change(&self) -> bool {
+        self.has_next_key()
+            || self.has_old_keys()
+            || self.encryption_mode != EncryptionMode::Private
     }
 
     /// Whether a new key is being distributed, but is not used for encryption yet.
@@ -176,10 +178,10 @@ impl KeyDocument {
 
     /// Returns the next revision of the document, with the given encryption mode.
     #[must_use]
-    pub fn with_protection(&self, protection: EncryptionMode) -> Self {
+    pub fn with_encryption_mode(&self, protection: EncryptionMode) -> Self {
         Self {
             revision: self.revision + 1,
-            protection,
+            encryption_mode: protection,
             ..self.clone()
         }
     }
@@ -190,7 +192,7 @@ impl KeyDocument {
     pub fn with_next_key(&self, key: Key) -> Option<Self> {
         let document = Self {
             next: Some(key),
-            ..self.with_protection(self.protection)
+            ..self.with_encryption_mode(self.encryption_mode)
         };
         document.is_valid().then_some(document)
     }
@@ -202,7 +204,7 @@ impl KeyDocument {
     /// Returns the next revision, in which the distributed key is the primary key.
     #[must_use]
     pub fn with_next_key_as_primary(&self) -> Self {
-        let mut document = self.with_protection(self.protection);
+        let mut document = self.with_encryption_mode(self.encryption_mode);
         if let Some(next) = document.next.take() {
             let previous = std::mem::replace(&mut document.key, next);
             document.old.push(previous);
@@ -219,7 +221,7 @@ impl KeyDocument {
     /// Returns the next revision, in which every non-primary key that matches `is_unwanted` is
     /// retired.
     pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
-        let mut document = self.with_protection(self.protection);
+        let mut document = self.with_encryption_mode(self.encryption_mode);
         let old = document.old.extract_if(.., |key| is_unwanted(key));
         document.retired.extend(old);
         let next = document.next.take_if(|key| is_unwanted(key));
@@ -238,7 +240,7 @@ impl KeyDocument {
         let form = SerializedKeys {
             version: KEY_FORMAT_VERSION,
             revision: self.revision,
-            protection: self.protection,
+            protection: self.encryption_mode,
             key: encode_key(&self.key),
             next: self.next.as_ref().map(encode_key),
             old: self.old.iter().map(encode_key).collect(),
@@ -287,7 +289,7 @@ impl SerializedKeys {
         };
         let document = KeyDocument {
             revision: self.revision,
-            protection: self.protection,
+            encryption_mode: self.protection,
             key: key?,
             next,
             old: decode_keys(self.old)?,
@@ -331,7 +333,7 @@ pub(crate) mod tests {
         let rotated = rotate(&first, 2);
         assert_eq!(*rotated.primary(), token(2).key);
         let finished = rotated.without_old_keys();
-        assert!(rotated.is_changing() && !finished.is_changing());
+        assert!(rotated.has_unfinished_change() && !finished.has_unfinished_change());
         assert!(finished.supersedes(&rotated) && rotated.supersedes(&first));
         let stored = StoredKeys {
             document: finished.clone(),

@@ -24,7 +24,7 @@ use super::token::JoinToken;
 const PROBLEM_CATEGORY: &str = "keys";
 /// Suggested fix for an unusable key file. It offers no command, because generating a new key would
 /// cut the host off.
-const COPY_FILE_FIX: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
+const COPY_KEY_FILE_HINT: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
 
 /// Source of gossip keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
             }
             let file = shell_quote(&problem.subject);
             let problem = problem.fix("correct the line, or comment it out");
-            problem.run(format!("sudo sed -i '{number}s/^/#/' {file}"))
+            problem.with_command(format!("sudo sed -i '{number}s/^/#/' {file}"))
         });
         keys.push(key?);
     }
@@ -89,7 +89,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
 
 fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Problem {
     let problem = Problem::failed(PROBLEM_CATEGORY, what).about(path.display());
-    problem.because(cause).fix(COPY_FILE_FIX)
+    problem.because(cause).fix(COPY_KEY_FILE_HINT)
 }
 
 /// Loads the initial keys.
@@ -129,7 +129,7 @@ fn parse_read_result(path: &Path, read: io::Result<Zeroizing<String>>) -> Result
             shell_quote(&problem.subject),
         );
         let problem = problem.fix("make the agent's user the owner of the file");
-        problem.run(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
+        problem.with_command(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
     })?;
     parse_file(path, &text)
 }

@@ -5,7 +5,7 @@
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
-use memberlist::{APP_CONNECTION_MARK, KeysInUse};
+use memberlist::{APP_CONNECTION_FIRST_BYTE, KeysInUse};
 use net::host_key::{GossipKeyProof, KeyPair, client_config, peer_fingerprint, server_config};
 use rustls::{
     client::AlwaysResolvesClientRawPublicKeys, pki_types::ServerName,
@@ -168,7 +168,7 @@ impl HostIdentity {
     /// Performs the TLS handshake as the client.
     pub(crate) async fn connect(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
-        tcp.write_all(&[APP_CONNECTION_MARK]).await?;
+        tcp.write_all(&[APP_CONNECTION_FIRST_BYTE]).await?;
         // Using an IP address as the server name omits SNI from the handshake.
         let name = ServerName::from(tcp.peer_addr()?.ip());
         PeerConnection::from_tls(self.connector.connect(name, tcp).await?.into())
@@ -226,13 +226,13 @@ impl PeerConnection {
 
     /// Receives the hello message, and returns it with the peer that it describes.
     pub(crate) async fn receive_hello(&mut self) -> io::Result<(Hello, Peer)> {
-        let greeting: Hello = self.receive_up_to(HELLO_BYTES_MAX).await?;
+        let hello: Hello = self.receive_up_to(HELLO_BYTES_MAX).await?;
         let peer = Peer {
             fingerprint: self.peer,
-            name: greeting.name.clone(),
-            passes: greeting.passes.clone(),
+            name: hello.name.clone(),
+            passes: hello.passes.clone(),
         };
-        Ok((greeting, peer))
+        Ok((hello, peer))
     }
 
     async fn receive_bytes(&mut self, bytes_max: usize) -> io::Result<Zeroizing<Vec<u8>>> {

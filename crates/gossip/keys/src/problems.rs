@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     key_document::{EncryptionMode, KeyDocument},
-    roster::HostAction,
+    roster::ActionRecord,
     store::{
         KeyStore, host_key_file,
         state_files::{self, KEYS_FILE},
@@ -24,10 +24,10 @@ use crate::{
 const KEY_CHANGE_STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// How long a host may have several operator-managed keys before a warning. Gives the operator time
 /// to change the key files of all hosts.
-const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
+const MANUAL_KEY_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
 const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const FINISH_COMMAND: &str = "sudo sidecar join-token --finish";
+const FINISH_KEY_CHANGE_COMMAND: &str = "sudo sidecar join-token --finish";
 /// Suggested fix for a standalone host without a key. It is followed by the command
 /// [`INVITE_COMMAND`].
 pub const JOIN_OR_CREATE_HINT: &str = "to join a cluster, paste an invitation from one of its members into \
@@ -39,7 +39,7 @@ pub const INVITE_COMMAND: &str = "sudo sidecar invite";
 /// earlier run encrypted its gossip. Blocks.
 pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
     let stored = state_files::read_stored_keys(state_directory).ok()??;
-    (stored.token.is_some() && stored.document.protection != EncryptionMode::Open).then(|| {
+    (stored.token.is_some() && stored.document.encryption_mode != EncryptionMode::Open).then(|| {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
             .because("its state directory has the keys of a cluster")
             .fix(format!(
@@ -98,21 +98,21 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
     }
 }
 
-fn expelled_problem(command: HostAction, line: JoinLineSource) -> Problem {
+fn expelled_problem(command: ActionRecord, line: JoinLineSource) -> Problem {
     Problem::failed("keys", "this host is no longer a member of its cluster")
         .because(Rejection::Expelled(command))
         .fix(format!(
             "to admit it again, run this on a member, and {}",
-            line.how_to_replace()
+            line.replacement_instructions()
         ))
-        .run(INVITE_COMMAND)
+        .with_command(INVITE_COMMAND)
 }
 
 fn outdated_join_line_problem() -> Problem {
     Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
         .because("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
         .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
-        .run("sudo sidecar join-token")
+        .with_command("sudo sidecar join-token")
 }
 
 /// Reports other members that have this host's key pair, until gossip shuts down.
@@ -138,16 +138,16 @@ pub async fn report_duplicate_host_key(own: String, gossip: Handle) {
 fn duplicate_host_key_problem(own: &str, members: &[Member]) -> Option<Problem> {
     let key_of = |member: &Member| member_meta::host_key(&member.meta);
     let key = key_of(members.iter().find(|member| member.name == own)?)?;
-    let twins = members
+    let duplicates = members
         .iter()
         .filter(|member| member.name != own && key_of(member) == Some(key));
-    let twins = Vec::from_iter(twins.map(|member| &member.name));
-    (!twins.is_empty()).then(|| {
+    let duplicates = Vec::from_iter(duplicates.map(|member| &member.name));
+    (!duplicates.is_empty()).then(|| {
         Problem::warning(
             "keys",
             format!(
                 "{} has the same key pair as this host",
-                format_list_up_to(twins, 4)
+                format_list_up_to(duplicates, 4)
             ),
         )
         .because("the state directory was copied, so these hosts can only be expelled together")
@@ -175,7 +175,7 @@ fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
                 "a key rotation was not finished, so the previous join line still admits hosts",
             )
             .fix("finish the rotation on any one host")
-            .run(FINISH_COMMAND)
+            .with_command(FINISH_KEY_CHANGE_COMMAND)
     })
 }
 
@@ -187,10 +187,10 @@ fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
                 "a key rotation was interrupted, so the old key still encrypts and admits hosts",
             )
             .fix("continue the rotation on any one host")
-            .run("sudo sidecar join-token --rotate");
+            .with_command("sudo sidecar join-token --rotate");
         return Some(problem);
     }
-    (document.protection == EncryptionMode::Mixed).then(|| {
+    (document.encryption_mode == EncryptionMode::Mixed).then(|| {
         Problem::warning("keys", "gossip in plain text is still accepted")
             .because(
                 "a switch between plain text and encryption was \
@@ -200,23 +200,24 @@ fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
                 "to return to plain text, run `sidecar join-token --open`; to \
                  finish enabling encryption, run this on one host",
             )
-            .run(FINISH_COMMAND)
+            .with_command(FINISH_KEY_CHANGE_COMMAND)
     })
 }
 
 /// Reports when an agent with operator-managed keys has had several keys for a long time. Never
 /// returns.
-pub async fn report_manual_keys(gossip: Handle) {
-    report_key_count(move || gossip.keys().len(), &mut Reporter::default()).await;
+pub async fn report_manual_key_problems(gossip: Handle) {
+    warn_if_several_keys_persist(move || gossip.keys().len(), &mut Reporter::default()).await;
 }
 
-async fn report_key_count(count: impl Fn() -> usize, reporter: &mut Reporter) {
+async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut Reporter) {
     let mut last_single = Instant::now();
     loop {
         if count() <= 1 {
             last_single = Instant::now();
         }
-        reporter.set((last_single.elapsed() >= MANUAL_CHANGE_TIME_MAX).then(several_keys_problem));
+        reporter
+            .set((last_single.elapsed() >= MANUAL_KEY_CHANGE_TIME_MAX).then(several_keys_problem));
         sleep(KEY_COUNT_CHECK_INTERVAL).await;
     }
 }
@@ -259,7 +260,11 @@ mod tests {
         assert_eq!(remedies_after(long).await, ["finish"]);
         adopt(store.key_document().without_old_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
-        adopt(store.key_document().with_protection(EncryptionMode::Mixed));
+        adopt(
+            store
+                .key_document()
+                .with_encryption_mode(EncryptionMode::Mixed),
+        );
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["finish"]);
     }
@@ -268,7 +273,7 @@ mod tests {
     async fn several_keys_of_an_operator_are_reported_after_an_hour() {
         for (count, minutes, is_reported) in [(1, 61, false), (2, 59, false), (2, 61, true)] {
             let mut reporter = Reporter::default();
-            let reporting = report_key_count(|| count, &mut reporter);
+            let reporting = warn_if_several_keys_persist(|| count, &mut reporter);
             let time = Duration::from_secs(minutes * 60);
             timeout(time, reporting).await.unwrap_err();
             assert_eq!(

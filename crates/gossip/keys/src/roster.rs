@@ -35,7 +35,7 @@ pub const GUEST_NAME_PREFIX: &str = "guest-";
 /// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
 /// How long an invitation or guest is kept after it expires, so that a rejection can say why.
-const EXPIRED_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
+const EXPIRED_ENTRY_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
@@ -68,7 +68,7 @@ pub struct EnrolledHost {
 
 /// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct HostAction {
+pub struct ActionRecord {
     /// Time of the action.
     pub at: Timestamp,
     /// Name of the host.
@@ -82,13 +82,13 @@ pub struct HostAction {
 pub struct Invitation {
     /// Who created the invitation, and when. Only that host accepts the invitation, so that two
     /// agents cannot both spend its last use.
-    pub made: HostAction,
+    pub made: ActionRecord,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
     /// Maximum number of hosts that the invitation admits.
     pub uses: u32,
     /// The hosts that the invitation has admitted so far.
-    pub admitted: BTreeSet<HostAction>,
+    pub admitted: BTreeSet<ActionRecord>,
     /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
     /// its join line.
     pub is_cancelled: bool,
@@ -98,7 +98,7 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// Who ran the `expel` command, and when.
-    pub made: HostAction,
+    pub made: ActionRecord,
     /// Name of the expelled host.
     pub host: String,
     /// Fingerprints of the expelled host: one per installation under that name. Empty if it never
@@ -113,13 +113,13 @@ pub struct Expulsion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
     /// Who invited the guest, and when.
-    pub made: HostAction,
+    pub made: ActionRecord,
     /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
     /// The guest's access rights.
     pub access: GuestAccess,
     /// The expulsion, of the guest or of its inviter, that revoked the guest.
-    pub ended: Option<HostAction>,
+    pub ended: Option<ActionRecord>,
 }
 
 impl Guest {
@@ -253,12 +253,12 @@ impl Roster {
         // the revocation would add them back.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
-            false => EXPIRED_RETENTION,
+            false => EXPIRED_ENTRY_RETENTION,
         };
         self.guests
             .retain(|_, guest| now < guest.access.until.plus(lifespan));
         let invitations = &mut self.invitations;
-        invitations.retain(|_, invitation| now < invitation.until.plus(EXPIRED_RETENTION));
+        invitations.retain(|_, invitation| now < invitation.until.plus(EXPIRED_ENTRY_RETENTION));
         while invitations.len() > INVITATIONS_MAX {
             let by_need = |(_, invitation): &(&Id, &Invitation)| {
                 (
@@ -276,7 +276,7 @@ impl Roster {
     pub(crate) fn merge(&mut self, theirs: Self) {
         // Compute this before merging the expulsions. Afterwards it is no longer visible which side
         // had missed one.
-        let vetted = HostListTrust {
+        let host_list_trust = HostListTrust {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
         };
@@ -287,7 +287,7 @@ impl Roster {
         // before merging the hosts, since a cancelled invitation must not keep a host in the
         // roster.
         self.apply_expulsions();
-        self.merge_hosts(theirs.hosts, vetted);
+        self.merge_hosts(theirs.hosts, host_list_trust);
     }
 
     fn merge_expulsions(&mut self, theirs: BTreeMap<Id, Expulsion>) {
@@ -322,13 +322,18 @@ impl Roster {
     }
 
     /// Merges the host lists, dropping hosts that may be an expelled machine with a new key pair.
-    fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, EnrolledHost>, vetted: HostListTrust) {
+    fn merge_hosts(
+        &mut self,
+        theirs: BTreeMap<Fingerprint, EnrolledHost>,
+        host_list_trust: HostListTrust,
+    ) {
         // An agent that missed an expulsion kept enrolling anyone with the old key. So a host that
         // only that agent lists is kept only if a valid invitation admitted it. A legitimate host
         // that is dropped here enrols again once it proves that it has a newer key.
         let invited = self.validly_invited_hosts();
-        self.hosts
-            .retain(|host, _| vetted.ours || theirs.contains_key(host) || invited.contains(host));
+        self.hosts.retain(|host, _| {
+            host_list_trust.ours || theirs.contains_key(host) || invited.contains(host)
+        });
         let expelled = self.expelled_fingerprints();
         for (host, entry) in theirs {
             match self.hosts.get_mut(&host) {
@@ -337,7 +342,7 @@ impl Roster {
                 Some(_) => {}
                 // Even a valid invitation does not restore an expelled key.
                 None if expelled.contains(&host) => {}
-                None if vetted.theirs || invited.contains(&host) => {
+                None if host_list_trust.theirs || invited.contains(&host) => {
                     self.hosts.insert(host, entry);
                 }
                 None => {}
@@ -352,7 +357,7 @@ impl Roster {
         let expelled = self.expelled_fingerprints();
         self.hosts.retain(|host, _| !expelled.contains(host));
         for invitation in self.invitations.values_mut() {
-            let is_expelled = |act: &HostAction| expelled.contains(&act.fingerprint);
+            let is_expelled = |act: &ActionRecord| expelled.contains(&act.fingerprint);
             let is_exposed =
                 is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
             invitation.is_cancelled |= is_exposed;

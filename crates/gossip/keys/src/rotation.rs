@@ -29,7 +29,7 @@ use crate::{
 
 /// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
 /// flight arrive.
-const KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
+const EXPULSION_KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that
 /// takes about 4 s.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,23 +55,25 @@ impl KeyChange {
     /// if the change is complete.
     fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, ChangeError> {
         let document = &trust.document;
-        let protection = document.protection;
+        let protection = document.encryption_mode;
         let next = match self {
             Self::Rotate => document
                 .has_next_key()
                 .then(|| document.with_next_key_as_primary()),
             Self::Finish if document.has_next_key() => return Err(ChangeError::NewKeyNotInUse),
             Self::Finish if protection == EncryptionMode::Open => {
-                Some(document.with_protection(EncryptionMode::Mixed))
+                Some(document.with_encryption_mode(EncryptionMode::Mixed))
             }
-            Self::Finish => document.is_changing().then(|| {
+            Self::Finish => document.has_unfinished_change().then(|| {
                 let document = document.without_old_keys();
-                document.with_protection(EncryptionMode::Private)
+                document.with_encryption_mode(EncryptionMode::Private)
             }),
             Self::Expel => trust.next_expulsion_step(new_key()?),
             Self::Open => match protection {
-                EncryptionMode::Private => Some(document.with_protection(EncryptionMode::Mixed)),
-                EncryptionMode::Mixed => Some(document.with_protection(EncryptionMode::Open)),
+                EncryptionMode::Private => {
+                    Some(document.with_encryption_mode(EncryptionMode::Mixed))
+                }
+                EncryptionMode::Mixed => Some(document.with_encryption_mode(EncryptionMode::Open)),
                 EncryptionMode::Open => None,
             },
         };
@@ -190,7 +192,7 @@ pub type KeyProblems = BTreeMap<String, KeyProblem>;
 
 /// Result of a cluster-wide key change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChangeReport {
+pub struct KeyChangeOutcome {
     /// Whether the change is complete.
     pub is_done: bool,
     /// Hosts that have confirmed the current keys, including this one.
@@ -248,7 +250,7 @@ pub async fn change_keys(
     store: &Arc<KeyStore>,
     change: KeyChange,
     without: &BTreeSet<String>,
-) -> Result<ChangeReport, ChangeError> {
+) -> Result<KeyChangeOutcome, ChangeError> {
     store.require_membership()?;
     let run = KeyChangeRun {
         store,
@@ -262,7 +264,7 @@ pub async fn change_keys(
     for _ in 0..DISTRIBUTION_ROUNDS_MAX {
         let document = store.key_document();
         let mut report = run.distribute_keys(&document).await;
-        let trust = store.trust();
+        let trust = store.trust_state();
         // This agent has adopted a newer document meanwhile. All hosts need that one before the
         // next step.
         if trust.document != document {
@@ -278,7 +280,7 @@ pub async fn change_keys(
         }
         match next {
             Some(next) if !run.has_blocker(&report.problems) => {
-                run.replace_document(document, next).await;
+                run.replace_keys_if_unchanged(document, next).await;
             }
             Some(_) if run.wait_for_failure_detection(&report.problems).await => {}
             _ => return Ok(report),
@@ -320,11 +322,11 @@ impl KeyChangeRun<'_> {
 
     /// Takes the first step of the key change, unless an interrupted change is being resumed.
     async fn begin(&self) -> Result<(), ChangeError> {
-        let trust = self.store.trust();
+        let trust = self.store.trust_state();
         let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
-                if document.protection != EncryptionMode::Private {
+                if document.encryption_mode != EncryptionMode::Private {
                     return Err(ChangeError::Unfinished);
                 }
                 let first = document.with_next_key(new_key()?);
@@ -334,21 +336,21 @@ impl KeyChangeRun<'_> {
             // The first step only makes hosts accept plain text, so take it without checking for
             // blockers. Hosts with operator-managed keys can be switched to plain text only after
             // all other hosts accept plain text.
-            KeyChange::Open if document.protection == EncryptionMode::Private => next,
+            KeyChange::Open if document.encryption_mode == EncryptionMode::Private => next,
             _ => None,
         };
         if let Some(first) = first {
-            self.replace_document(document, first).await;
+            self.replace_keys_if_unchanged(document, first).await;
         }
         Ok(())
     }
 
     /// Replaces the key document `before` with `new`. Does nothing if another change has replaced
     /// `before` in the meantime, because that change must reach all hosts before any further step.
-    async fn replace_document(&self, before: KeyDocument, new: KeyDocument) {
+    async fn replace_keys_if_unchanged(&self, before: KeyDocument, new: KeyDocument) {
         let retires_keys = new.keys().count() < before.keys().count();
         if retires_keys && self.change == KeyChange::Expel {
-            tokio::time::sleep(KEY_RETIREMENT_DELAY).await;
+            tokio::time::sleep(EXPULSION_KEY_RETIREMENT_DELAY).await;
         }
         // If a concurrent change prevents the replacement, the next distribution round notices.
         let replace = move |trust: &mut TrustState| {
@@ -372,7 +374,7 @@ impl KeyChangeRun<'_> {
     /// Returns whether the change is unblocked. An unreachable host stays a member for a few
     /// seconds, and the result must not depend on that timing.
     async fn wait_for_failure_detection(&self, problems: &KeyProblems) -> bool {
-        let goes_on_with = |members: &[Member]| {
+        let is_unblocked_with = |members: &[Member]| {
             let mut problems = problems.clone();
             for (name, problem) in &mut problems {
                 let is_member = members.iter().any(|member| member.name == *name);
@@ -382,11 +384,11 @@ impl KeyChangeRun<'_> {
             }
             !self.has_blocker(&problems)
         };
-        let Some(gossip) = self.store.gossip().filter(|_| goes_on_with(&[])) else {
+        let Some(gossip) = self.store.gossip().filter(|_| is_unblocked_with(&[])) else {
             return false;
         };
         let mut members_rx = gossip.members_changed();
-        let deaths = members_rx.wait_for(|members| goes_on_with(members));
+        let deaths = members_rx.wait_for(|members| is_unblocked_with(members));
         matches!(
             tokio::time::timeout(FAILURE_DETECTION_TIMEOUT, deaths).await,
             Ok(Ok(_))
@@ -394,15 +396,15 @@ impl KeyChangeRun<'_> {
     }
 
     /// Sends the keys to all members, and compares their responses with `document`.
-    async fn distribute_keys(&self, document: &KeyDocument) -> ChangeReport {
+    async fn distribute_keys(&self, document: &KeyDocument) -> KeyChangeOutcome {
         let store = self.store;
         let mut members = store.peers();
         let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
-        if self.change == KeyChange::Expel && store.trust().has_compromised_key() {
+        if self.change == KeyChange::Expel && store.trust_state().has_compromised_key() {
             members.retain(|member| !self.without.contains(&member.name));
         }
-        let mut report = ChangeReport::default();
-        let mut away = store.absent_members().await;
+        let mut report = KeyChangeOutcome::default();
+        let mut offline_hosts = store.absent_members().await;
         let outcomes = store.exchange_with_all(members, SyncScope::Updates).await;
         let mut supplied = store.synced_followers();
         for (_, outcome) in &outcomes {
@@ -412,24 +414,24 @@ impl KeyChangeRun<'_> {
         }
         for (member, outcome) in outcomes {
             let problem = match outcome {
-                Ok(outcome) => self.problem_of_outcome(outcome, document, &mut away),
+                Ok(outcome) => self.key_problem_from_outcome(outcome, document, &mut offline_hosts),
                 Err(_) if supplied.contains(&member.name) => None,
-                Err(error) => Some(problem_of_error(&member, error)),
+                Err(error) => Some(key_problem_from_error(&member, error)),
             };
-            report.add(member.name, problem);
+            report.record_host(member.name, problem);
         }
         let saving = store.clone();
-        let survives_restart = run_blocking_work(move || saving.survives_restart()).await;
+        let survives_restart = run_blocking_work(move || saving.keys_survive_restart()).await;
         let own = store.identity().name.clone();
         // Another member may report a host as offline. Ignore that if this agent sees the host as a
         // member, or the host has fetched the key.
-        for name in away
+        for name in offline_hosts
             .difference(&(&present | &supplied))
             .filter(|name| **name != own)
         {
-            report.add(name.clone(), Some(KeyProblem::Offline));
+            report.record_host(name.clone(), Some(KeyProblem::Offline));
         }
-        report.add(
+        report.record_host(
             own,
             (!survives_restart).then_some(KeyProblem::NotStoredHere),
         );
@@ -438,16 +440,16 @@ impl KeyChangeRun<'_> {
 
     /// Returns the problem, if any, of a member that responded. Adds the hosts that it reports as
     /// offline to `away`.
-    fn problem_of_outcome(
+    fn key_problem_from_outcome(
         &self,
         outcome: ExchangeOutcome,
         document: &KeyDocument,
-        away: &mut BTreeSet<String>,
+        offline_hosts: &mut BTreeSet<String>,
     ) -> Option<KeyProblem> {
         let own = match outcome {
             ExchangeOutcome::ManualKeys(own) => own,
             ExchangeOutcome::Synced(holding) => {
-                away.extend(holding.absent);
+                offline_hosts.extend(holding.absent);
                 return (!holding.survives_restart).then_some(KeyProblem::NotStored);
             }
         };
@@ -467,8 +469,8 @@ impl KeyChangeRun<'_> {
     }
 }
 
-impl ChangeReport {
-    fn add(&mut self, host: String, problem: Option<KeyProblem>) {
+impl KeyChangeOutcome {
+    fn record_host(&mut self, host: String, problem: Option<KeyProblem>) {
         match problem {
             Some(problem) => self.problems.extend([(host, problem)]),
             None => self.confirmed.extend([host]),
@@ -476,7 +478,7 @@ impl ChangeReport {
     }
 }
 
-fn problem_of_error(member: &Member, error: ExchangeError) -> KeyProblem {
+fn key_problem_from_error(member: &Member, error: ExchangeError) -> KeyProblem {
     match (member_meta::kind(&member.meta), error) {
         (Kind::Ours, ExchangeError::Compat(error)) if error.kind == JoinErrorKind::Unsupported => {
             KeyProblem::OutdatedVersion

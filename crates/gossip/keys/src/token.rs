@@ -38,7 +38,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
 const TOKEN_CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
-const WRAPPED_LINES_MAX: usize = 64;
+const WRAPPED_TOKEN_LINES_MAX: usize = 64;
 
 /// The decoded content of a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +143,7 @@ pub fn extract_token(text: &str) -> Result<Zeroizing<String>, TokenError> {
     token.push_str(TOKEN_PREFIX);
     for piece in pieces
         .filter(|piece| !piece.is_empty())
-        .take(WRAPPED_LINES_MAX)
+        .take(WRAPPED_TOKEN_LINES_MAX)
     {
         token.push_str(piece);
         if JoinToken::parse(&token) != Err(TokenError::Checksum) {

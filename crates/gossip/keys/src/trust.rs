@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     key_document::KeyDocument,
-    roster::{Expulsion, Guest, HostAction, Id, InvitationState, Roster},
+    roster::{ActionRecord, Expulsion, Guest, Id, InvitationState, Roster},
 };
 
 /// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
@@ -54,7 +54,7 @@ pub struct Peer {
 pub enum Rejection {
     /// The host was expelled. The value records who expelled it, and when.
     #[error("{} expelled this host at {}", .0.host, truncate_to_seconds(.0.at))]
-    Expelled(HostAction),
+    Expelled(ActionRecord),
     /// The host has no gossip key that admits it.
     #[error("the hosts have no common gossip key")]
     NoKey,
@@ -83,7 +83,7 @@ pub enum Rejection {
     /// The guest or its inviter was expelled. The value records who ordered the expulsion, and
     /// when.
     #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, truncate_to_seconds(.0.at))]
-    GuestExpelled(HostAction),
+    GuestExpelled(ActionRecord),
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
@@ -199,7 +199,7 @@ impl TrustState {
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(Rejection::Forgotten)?;
-        let is_recent = |act: &HostAction| {
+        let is_recent = |act: &ActionRecord| {
             act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REUSE_WINDOW)
         };
         let is_repeated = invitation.admitted.iter().any(is_recent)
@@ -207,7 +207,7 @@ impl TrustState {
         match invitation.state(now) {
             _ if is_repeated && now < invitation.until => {}
             InvitationState::Open => {
-                invitation.admitted.insert(HostAction {
+                invitation.admitted.insert(ActionRecord {
                     at: now,
                     host: peer.name.clone(),
                     fingerprint: peer.fingerprint,
@@ -283,7 +283,7 @@ impl TrustState {
     pub(crate) fn expel(
         &mut self,
         id: Id,
-        made: HostAction,
+        made: ActionRecord,
         host: &str,
         fingerprints: BTreeSet<Fingerprint>,
     ) {
@@ -301,9 +301,14 @@ impl TrustState {
     }
 
     /// Records this host's own expulsion, as reported by a member.
-    pub(crate) fn record_own_expulsion(&mut self, own: Fingerprint, name: &str, made: HostAction) {
+    pub(crate) fn record_own_expulsion(
+        &mut self,
+        own: Fingerprint,
+        name: &str,
+        expelled_by: ActionRecord,
+    ) {
         let expulsion = Expulsion {
-            made,
+            made: expelled_by,
             host: name.to_owned(),
             fingerprints: [own].into(),
             // No keys are marked as compromised, because an expelled host does not rotate keys.
@@ -331,8 +336,10 @@ impl TrustState {
             return Some(document.with_next_key_as_primary());
         }
         // If the keyring is full, retire the old keys first.
-        let with_room = || document.without_old_keys().with_next_key(new_key.clone());
-        document.with_next_key(new_key.clone()).or_else(with_room)
+        let after_retiring_old_keys = || document.without_old_keys().with_next_key(new_key.clone());
+        document
+            .with_next_key(new_key.clone())
+            .or_else(after_retiring_old_keys)
     }
 }
 

@@ -60,7 +60,7 @@ fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
     let mut network = Network::new(seed, Instant::now());
     network.set_event_recording(false);
     for id in 0..hosts {
-        let mut config = Network::config(name(id), id);
+        let mut config = Network::default_host_config(name(id), id);
         // Compression is most of the work when a thousand hosts join each other, and it does not
         // change which messages arrive.
         config.compression = false;
@@ -125,7 +125,7 @@ fn prefilled_cluster(seed: u64, hosts: usize) -> Network {
     network.set_event_recording(false);
     network.set_skip_table_encoding(true);
     for id in 0..hosts {
-        let mut config = Network::config(name(id), id);
+        let mut config = Network::default_host_config(name(id), id);
         config.compression = false;
         if let Err(error) = network.add_host(config) {
             println!("settings: {error}");

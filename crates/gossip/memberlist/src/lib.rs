@@ -18,8 +18,8 @@ pub mod wire;
 
 #[cfg(feature = "driver")]
 pub use driver::{
-    APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit, Delegate, Handle, JoinError,
-    JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start,
+    APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit, Delegate, Handle,
+    JoinError, JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start,
     start_on_shared_port,
 };
 pub use node::{

@@ -14,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn hosts(seed: u64, count: usize) -> Network {
     let mut network = Network::new(seed, Instant::now());
     for id in 0..count {
-        let config = Network::config(name(id), id);
+        let config = Network::default_host_config(name(id), id);
         network.add_host(config).expect("valid settings");
     }
     network
@@ -171,7 +171,7 @@ fn tables_are_exchanged_only_if_digests_differ() {
     let mut network = Network::new(8, Instant::now());
     network.set_omit_tables(true);
     for id in 0..8 {
-        let mut config = Network::config(name(id), id);
+        let mut config = Network::default_host_config(name(id), id);
         // State exchanges are the only source of information.
         config.probe_interval = Duration::ZERO;
         config.gossip_interval = Duration::ZERO;

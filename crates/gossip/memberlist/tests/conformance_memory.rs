@@ -36,7 +36,7 @@ fn huge_declarations(type_id: u8) -> Vec<Vec<u8>> {
         for marker in [0xdb, 0xc6, 0xc9, 0xdd, 0xdf] {
             let value = [&[marker][..], &length.to_be_bytes(), b"abc"].concat();
             let keys = ["Node", "Buf", "Meta", "Payload", "Unknown", "Nodes"];
-            messages.extend(keys.map(|key| structure(type_id, &[(key, &value)])));
+            messages.extend(keys.map(|key| message_with_fields(type_id, &[(key, &value)])));
             messages.push([&[type_id], &value[..5]].concat());
         }
     }

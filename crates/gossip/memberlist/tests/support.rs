@@ -278,7 +278,7 @@ pub(crate) fn read_table(reply: &[u8]) -> PushPull {
 
 /// Encodes a ping for a stream.
 pub(crate) fn stream_ping(node: &str) -> Vec<u8> {
-    encode_stream(&StreamMessage::Ping(probe(7, node)), "", false)
+    encode_stream(&StreamMessage::Ping(ping_body(7, node)), "", false)
 }
 
 /// Returns a compressed message that inflates to `inflated` bytes of value 8, the type of an
@@ -289,7 +289,7 @@ pub(crate) fn bomb(inflated: usize) -> Vec<u8> {
     let content = std::io::BufReader::new(std::io::Read::take(std::io::repeat(8), inflated as u64));
     let outcome = encoder.into_stream(&mut lzw).encode_all(content);
     outcome.status.expect("encodable");
-    structure(9, &[("Buf", &raw(&lzw))])
+    message_with_fields(9, &[("Buf", &msgpack_string(&lzw))])
 }
 
 /// Returns a field of `/proc/self/status` in bytes: `VmPeak` is peak address space, `VmHWM` peak

@@ -30,7 +30,7 @@ impl SimulatedCluster {
 
     /// Compares each running host's catalog with the services that actually run, and counts the
     /// wrong records.
-    pub(super) fn audit(&self) -> WrongRecordCounts {
+    pub(super) fn count_wrong_records(&self) -> WrongRecordCounts {
         let truth = self.actual_statuses();
         // Equal digests mean equal live records, so one snapshot of each digest is enough.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();

@@ -11,7 +11,7 @@ use memberlist::{
     sim::{Application, HostId},
 };
 
-use super::watch::SpreadWatch;
+use super::watch::SpreadTracker;
 use cluster_state::{
     join::{self, RETRY_INTERVAL_MAX},
     member_meta,
@@ -69,9 +69,9 @@ pub(super) struct SimulatedHost {
     join_attempted: bool,
     /// Time of the next attempt to join the missing seeds.
     join_at: Option<Instant>,
-    join_pauses: Backoff,
+    join_backoff: Backoff,
     starts: u64,
-    watch: Rc<RefCell<SpreadWatch>>,
+    watch: Rc<RefCell<SpreadTracker>>,
 }
 
 /// Settings of a [`SimulatedHost`].
@@ -84,7 +84,7 @@ pub(super) struct HostSettings {
     /// Seeds to join after a restart.
     pub(super) seeds: Rc<[SocketAddr]>,
     /// Recorder of the changes that this host receives.
-    pub(super) watch: Rc<RefCell<SpreadWatch>>,
+    pub(super) watch: Rc<RefCell<SpreadTracker>>,
 }
 
 impl SimulatedHost {
@@ -110,7 +110,7 @@ impl SimulatedHost {
             joined: true,
             join_attempted: true,
             join_at: Some(now + RETRY_INTERVAL_MAX.mul_f64(settings.id as f64 % 64.0 / 64.0)),
-            join_pauses: Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX),
+            join_backoff: Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX),
             starts: 1,
             watch: settings.watch,
         };
@@ -229,7 +229,8 @@ impl SimulatedHost {
                 Action::CatchUp(None) => node.exchange_with_random_member(),
                 // Not needed here: the simulation never drains instances, and reads the member
                 // lists directly.
-                Action::StoreDrains(_) | Action::Applied { .. } | Action::MemberChanged(_) => {}
+                Action::StoreDrains(_) | Action::AckQueryDone { .. } | Action::MemberChanged(_) => {
+                }
                 Action::Changed(change) => {
                     let at = now.saturating_duration_since(self.clock.start);
                     let mut watch = self.watch.borrow_mut();
@@ -254,13 +255,13 @@ impl SimulatedHost {
             })
             .collect();
         let alone = self.snapshot().members.size() <= 1;
-        let pause = join::next_retry_delay(&mut self.join_pauses, missing.is_empty(), alone);
-        self.join_at = Some(now + pause);
+        let delay = join::next_retry_delay(&mut self.join_backoff, missing.is_empty(), alone);
+        self.join_at = Some(now + delay);
         missing
     }
 
     /// Completes the first join: announces the services of this host.
-    fn join_done(&mut self, now: Instant) {
+    fn complete_first_join(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joined, true) {
             self.core.first_join_attempted(self.clock.now(now));
             self.announce_all(now);
@@ -273,7 +274,7 @@ impl Application for SimulatedHost {
         let first_state = matches!(event, Event::RemoteState { join: true, .. });
         self.core.handle_gossip_event(event, self.clock.now(now));
         if first_state {
-            self.join_done(now);
+            self.complete_first_join(now);
         }
         self.execute_actions(now, node)
     }
@@ -288,7 +289,7 @@ impl Application for SimulatedHost {
         if self.join_at.is_some_and(|at| at <= now) {
             if self.join_attempted {
                 // No seed has responded so far. Announce the services anyway.
-                self.join_done(now);
+                self.complete_first_join(now);
             }
             self.join_attempted = true;
             requests = self.join(now, node);
@@ -309,7 +310,7 @@ impl Application for SimulatedHost {
     }
 
     fn reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
-        anti_entropy::reply(self.snapshot(), theirs, self.clock.now(now).wall)
+        anti_entropy::reply_to_opening_message(self.snapshot(), theirs, self.clock.now(now).wall)
     }
 
     fn initial_state_without_table(
@@ -344,7 +345,7 @@ impl Application for SimulatedHost {
             joined: false,
             join_attempted: false,
             join_at: Some(now),
-            join_pauses: join::JOIN_BACKOFF,
+            join_backoff: join::JOIN_BACKOFF,
             starts,
             watch: self.watch.clone(),
         }

@@ -76,7 +76,7 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
         SimulatedCluster::with_settings(&formation, |host| clock_error_ns(options, host))?;
     let (phases, traffic) = scenario::run(&mut cluster, options, progress)?;
     let virtual_s = cluster.elapsed().as_secs_f64();
-    let (audit, sent) = (cluster.audit(), cluster.traffic());
+    let (audit, sent) = (cluster.count_wrong_records(), cluster.traffic());
     let spread = cluster.watch.borrow().spread();
     Ok(Report {
         settings: RunSettings {

@@ -11,7 +11,7 @@ mod tests;
 use axis::Axis;
 
 use super::{
-    report::{LoadDistribution, Report, Spread, TrafficSample},
+    report::{LoadDistribution, Report, SpreadStats, TrafficSample},
     units,
 };
 
@@ -28,7 +28,7 @@ const PANEL_HEIGHT: f64 = 230.0;
 /// The shares of hosts whose arrival times are printed, each with its label.
 const LABELLED_HOST_SHARES: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
 /// Maximum number of points in a line of the traffic panel: more cannot be told apart.
-const POINTS_MAX: usize = 400;
+const TRAFFIC_LINE_POINTS_MAX: usize = 400;
 
 /// A line in a panel: its CSS class, and its points as values of the axes.
 type Line = (&'static str, Vec<(f64, f64)>);
@@ -56,7 +56,7 @@ pub fn render_svg(report: &Report) -> String {
 struct Canvas(String);
 
 impl Canvas {
-    fn draw_spread_panel(&mut self, spread: Option<&Spread>) {
+    fn draw_spread_panel(&mut self, spread: Option<&SpreadStats>) {
         let heading = "Hosts that know of a change, by the time since the change";
         let Some(spread) = spread else {
             return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no change was made");
@@ -64,7 +64,11 @@ impl Canvas {
         let Some(last) = spread.curve.last() else {
             return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no host heard of a change");
         };
-        self.draw_heading(SPREAD_PANEL_TOP_Y, heading, &spread.describe_reach());
+        self.draw_heading(
+            SPREAD_PANEL_TOP_Y,
+            heading,
+            &spread.describe_completed_changes(),
+        );
         let x = Axis::logarithmic(1.0, last.ms, units::format_millis);
         let y = Axis::linear(100.0, |percent| format!("{percent} %"));
         // The curve continues horizontally to both edges.
@@ -151,7 +155,7 @@ impl Canvas {
 }
 
 /// Returns the (time, rate) points of one line, where `rate` selects the statistic. Neighbouring
-/// samples are merged into their maximum, so that at most `POINTS_MAX` points remain and no peak is
+/// samples are merged into their maximum, so that at most `TRAFFIC_LINE_POINTS_MAX` points remain and no peak is
 /// lost.
 fn downsample_to_peaks(
     samples: &[TrafficSample],
@@ -163,6 +167,6 @@ fn downsample_to_peaks(
             .map(|sample| rate(&sample.bytes_per_host_per_s));
         Some((samples.last()?.at_s, rates.fold(0.0, f64::max)))
     };
-    let per_point = samples.len().div_ceil(POINTS_MAX).max(1);
+    let per_point = samples.len().div_ceil(TRAFFIC_LINE_POINTS_MAX).max(1);
     samples.chunks(per_point).filter_map(peak).collect()
 }

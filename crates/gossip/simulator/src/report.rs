@@ -28,7 +28,7 @@ pub struct Report {
     /// The phases in which the scenario waited for an event, in order.
     pub phases: Vec<Phase>,
     /// Spread of the changes; `None` if the scenario makes none.
-    pub spread: Option<Spread>,
+    pub spread: Option<SpreadStats>,
     /// Traffic over the run, ordered by time.
     pub traffic: Vec<TrafficSample>,
     /// Sums over the whole run.
@@ -93,7 +93,7 @@ pub struct Phase {
 /// Statistics on how changes spread through the cluster. Arrivals are counted per (change, host)
 /// pair.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Spread {
+pub struct SpreadStats {
     /// Number of changes.
     pub changes: usize,
     /// Number of hosts that each change must reach: all but the one that made it.
@@ -120,9 +120,9 @@ pub struct Spread {
     pub curve: Vec<CurvePoint>,
 }
 
-impl Spread {
+impl SpreadStats {
     /// Describes how many changes have reached every host.
-    pub(super) fn describe_reach(&self) -> String {
+    pub(super) fn describe_completed_changes(&self) -> String {
         let everywhere = units::format_count(self.changes_everywhere as u64);
         let changes = units::format_count_with_noun(self.changes, "change");
         format!("{everywhere} of {changes} reached all")

@@ -62,7 +62,7 @@ pub(super) fn run(
         Scenario::Rack => run.run_rack_failure(time)?,
         Scenario::Restart => run.run_restart(time)?,
         Scenario::Partition => run.run_partition(time),
-        Scenario::Reunion => run.run_reunion(time),
+        Scenario::Reunion => run.run_long_partition_merge(time),
     }
     Ok((run.phases, run.traffic))
 }
@@ -90,8 +90,8 @@ impl ScenarioRun<'_> {
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
             self.change_random_health(true);
-            let pause = Duration::from_millis(400).mul_f64(0.75 + 0.5 * self.rng.random::<f64>());
-            self.advance(pause);
+            let delay = Duration::from_millis(400).mul_f64(0.75 + 0.5 * self.rng.random::<f64>());
+            self.advance(delay);
         }
         self.wait_for_spread();
     }
@@ -115,7 +115,7 @@ impl ScenarioRun<'_> {
         let instances = self.cluster.host_count().min(DEPLOYMENT_INSTANCES_MAX);
         let mut hosts: Vec<HostId> = (0..self.cluster.host_count()).collect();
         hosts.shuffle(&mut self.rng);
-        let pause = time / u32::try_from(instances).unwrap_or(u32::MAX);
+        let delay = time / u32::try_from(instances).unwrap_or(u32::MAX);
         for &host in &hosts[..instances] {
             let (old, new) = (instance_id(host, 0), instance_id(host, 0xf0_0000));
             let successor = |own: &mut Vec<Service>| {
@@ -128,10 +128,10 @@ impl ScenarioRun<'_> {
                 }
             };
             self.cluster.change_services(host, &new, true, successor);
-            self.advance(pause / 2);
+            self.advance(delay / 2);
             let retire = |own: &mut Vec<Service>| own.retain(|own| own.id != old);
             self.cluster.change_services(host, &old, true, retire);
-            self.advance(pause / 2);
+            self.advance(delay / 2);
         }
         self.wait_for_spread();
     }
@@ -188,10 +188,10 @@ impl ScenarioRun<'_> {
         // Seeds start first, as other hosts need them to join.
         let mut order: Vec<HostId> = (0..hosts).collect();
         order[SEED_HOSTS_MAX.min(hosts)..].shuffle(&mut self.rng);
-        let pause = time / u32::try_from(hosts).unwrap_or(u32::MAX);
+        let delay = time / u32::try_from(hosts).unwrap_or(u32::MAX);
         for host in order {
             self.cluster.network.restart(host)?;
-            self.advance(pause);
+            self.advance(delay);
         }
         self.phase = "after the last start";
         self.wait_for_agreement("all agree after the last start", 2 * SPREAD_TIMEOUT);
@@ -210,7 +210,7 @@ impl ScenarioRun<'_> {
         self.heal_partition();
     }
 
-    fn run_reunion(&mut self, time: Duration) {
+    fn run_long_partition_merge(&mut self, time: Duration) {
         self.phase = "in parts";
         self.advance(time);
         self.heal_partition();
@@ -237,10 +237,10 @@ impl ScenarioRun<'_> {
             .partition_by_sides(sides.collect(), Vec::new());
     }
 
-    fn change_random_health(&mut self, watched: bool) {
+    fn change_random_health(&mut self, measure_spread: bool) {
         let host = self.rng.random_range(0..self.cluster.host_count());
         let service = self.rng.random_range(0..self.options.services as usize);
-        self.cluster.change_health(host, service, watched);
+        self.cluster.change_health(host, service, measure_spread);
     }
 
     /// Waits until all changes have reached all hosts, or until a timeout.

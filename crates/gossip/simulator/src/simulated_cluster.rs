@@ -13,7 +13,7 @@ use memberlist::sim::{Faults, HostId, Network, Traffic};
 
 use super::{
     host::{HostSettings, SimulatedHost, WallClock},
-    watch::SpreadWatch,
+    watch::SpreadTracker,
 };
 use cluster_state::{
     member_meta::{self, MemberMeta},
@@ -39,7 +39,7 @@ pub(super) struct SimulatedCluster {
     /// The hosts and their links; advances virtual time and injects faults.
     pub(super) network: Network<SimulatedHost>,
     /// Progress of the watched changes.
-    pub(super) watch: Rc<RefCell<SpreadWatch>>,
+    pub(super) watch: Rc<RefCell<SpreadTracker>>,
     /// Bytes sent by each host up to the last call of `take_sent_bytes`.
     sent_bytes: Vec<u64>,
 }
@@ -64,7 +64,7 @@ impl SimulatedCluster {
     /// # Errors
     /// If the gossip rejects a setting.
     pub(super) fn with_settings(
-        formation: &ClusterSettings,
+        settings: &ClusterSettings,
         ahead_ns: impl Fn(HostId) -> i128,
     ) -> anyhow::Result<Self> {
         let &ClusterSettings {
@@ -73,7 +73,7 @@ impl SimulatedCluster {
             services,
             seed,
             faults,
-        } = formation;
+        } = settings;
         let first = hosts - partitioned;
         // Start in the future, because some host state is dated before the start of the simulation.
         let start = Instant::now() + TIME_BEFORE_START;
@@ -82,7 +82,7 @@ impl SimulatedCluster {
         network.set_skip_table_encoding(true);
         let meta = MemberMeta::new(CLUSTER_NAME).encode()?;
         for id in 0..hosts {
-            let mut config = Network::config(host_name(id), id);
+            let mut config = Network::default_host_config(host_name(id), id);
             config.cluster_name = CLUSTER_NAME.to_owned();
             config.meta = meta.clone();
             config.lazy_push = Some(member_meta::is_agent);
@@ -126,7 +126,7 @@ impl SimulatedCluster {
         let seeds: Rc<[SocketAddr]> = (0..SEED_HOSTS_MAX.min(hosts))
             .map(|id| network.addr(id))
             .collect();
-        let watch = Rc::new(RefCell::new(SpreadWatch::new(u32::try_from(hosts - 1)?)));
+        let watch = Rc::new(RefCell::new(SpreadTracker::new(u32::try_from(hosts - 1)?)));
         for id in 0..hosts {
             let clock = WallClock {
                 start,
@@ -180,7 +180,7 @@ impl SimulatedCluster {
         &mut self,
         id: HostId,
         instance: &str,
-        watched: bool,
+        measure_spread: bool,
         change: impl FnOnce(&mut Vec<Service>),
     ) {
         self.network.with_application(id, |host, now, node| {
@@ -190,21 +190,23 @@ impl SimulatedCluster {
             let snapshot = host.snapshot();
             snapshot.service(&snapshot.hostname, instance).cloned()
         });
-        if let Some(record) = record.filter(|_| watched) {
-            let mut awaited = vec![false; self.host_count()];
+        if let Some(record) = record.filter(|_| measure_spread) {
+            let mut pending_hosts = vec![false; self.host_count()];
             for (other, _) in self.running_hosts() {
-                awaited[other] = other != id;
+                pending_hosts[other] = other != id;
             }
             let at = self.elapsed();
-            self.watch.borrow_mut().expect_record(&record, awaited, at);
+            self.watch
+                .borrow_mut()
+                .expect_record(&record, pending_hosts, at);
         }
     }
 
     /// Changes the result of a health check: alive, unhealthy, unknown, and alive again. With three
     /// states, a host that missed one change still sees the next one as a change.
-    pub(super) fn change_health(&mut self, id: HostId, service: usize, watched: bool) {
+    pub(super) fn change_health(&mut self, id: HostId, service: usize, measure_spread: bool) {
         let instance = instance_id(id, service);
-        self.change_services(id, &instance, watched, |own| {
+        self.change_services(id, &instance, measure_spread, |own| {
             for service in own.iter_mut().filter(|own| own.id == instance) {
                 service.status = match service.status {
                     Status::Alive => Status::Unhealthy,
@@ -290,7 +292,7 @@ pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp)
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status: Status::Alive,
     }
 }

@@ -4,7 +4,7 @@
 //! whether to use them, as only it knows whether the output is a terminal.
 
 use super::{
-    report::{Report, RunTotals, Spread},
+    report::{Report, RunTotals, SpreadStats},
     units,
 };
 
@@ -61,7 +61,7 @@ struct Table {
 }
 
 impl Table {
-    fn write_spread(&mut self, spread: &Spread) {
+    fn write_spread(&mut self, spread: &SpreadStats) {
         self.write_heading("Time from a change", &["p50", "p90", "p99", "p99.9", "max"]);
         for (name, quantiles) in [
             ("until a host knows", spread.quantiles_ms),
@@ -76,7 +76,7 @@ impl Table {
         }
         let missing = units::format_count(spread.missing);
         let pairs = units::format_count(spread.heard + spread.missing);
-        let reach = spread.describe_reach();
+        let reach = spread.describe_completed_changes();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
         self.write_line(Style::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {

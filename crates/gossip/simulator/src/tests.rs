@@ -10,7 +10,7 @@ mod two_clusters;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use ::sys::test_effort::sample_or_full;
+use ::sys::test_effort::quick_or_full_suite;
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
@@ -162,7 +162,10 @@ impl FaultRun {
         while !self.cluster.has_converged() && self.cluster.elapsed() < deadline {
             self.cluster.network.run_for(SECOND);
         }
-        (self.cluster.has_converged(), self.cluster.audit())
+        (
+            self.cluster.has_converged(),
+            self.cluster.count_wrong_records(),
+        )
     }
 }
 
@@ -193,7 +196,7 @@ fn number(name: &str, default: u64) -> u64 {
 
 /// Returns the seeds of a plain `cargo test`, or of the full suite.
 fn seeds(sample_count: usize, full_count: usize) -> Vec<u64> {
-    let default = sample_or_full(sample_count, full_count) as u64;
+    let default = quick_or_full_suite(sample_count, full_count) as u64;
     let first = number("STORY_FIRST", 1);
     Vec::from_iter(first..first + number("STORY_SEEDS", default))
 }
@@ -410,7 +413,8 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
 
     cluster.network.heal_partition();
     let begin = cluster.elapsed();
-    while !cluster.has_converged() || cluster.audit() != WrongRecordCounts::default() {
+    while !cluster.has_converged() || cluster.count_wrong_records() != WrongRecordCounts::default()
+    {
         cluster.network.run_for(Duration::from_millis(50));
         for host in 0..HOSTS - 1 {
             assert_ne!(status(&cluster, host), Some(catalog::Status::Alive));

@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, time::Duration};
 use catalog::{Service, Timestamp};
 use memberlist::sim::HostId;
 
-use super::report::{Spread, SpreadRecorder};
+use super::report::{SpreadRecorder, SpreadStats};
 
 /// A change that has not reached all hosts.
 #[derive(Debug)]
 struct PendingChange {
     number: usize,
-    stamp: Timestamp,
+    timestamp: Timestamp,
     /// For each host, whether the change has yet to reach it.
     pending_hosts: Vec<bool>,
     /// Number of hosts that the change has yet to reach.
@@ -20,13 +20,13 @@ struct PendingChange {
 
 /// Tracks which hosts each measured change has yet to reach, and records the arrival times.
 #[derive(Debug)]
-pub(super) struct SpreadWatch {
+pub(super) struct SpreadTracker {
     /// Changes still spreading, by host name and instance ID.
     pending: BTreeMap<(String, String), Vec<PendingChange>>,
     recorder: SpreadRecorder,
 }
 
-impl SpreadWatch {
+impl SpreadTracker {
     /// `hosts_to_reach` is the number of hosts that each change must reach.
     pub(super) fn new(hosts_to_reach: u32) -> Self {
         Self {
@@ -36,22 +36,30 @@ impl SpreadWatch {
     }
 
     /// Returns the spread of all watched changes.
-    pub(super) fn spread(&self) -> Option<Spread> {
+    pub(super) fn spread(&self) -> Option<SpreadStats> {
         self.recorder.spread()
     }
 
     /// Expects this record, just written by its own host, to reach each host whose entry in
     /// `awaited` is `true`. Changes beyond the recorder's limit are not watched.
-    pub(super) fn expect_record(&mut self, record: &Service, awaited: Vec<bool>, at: Duration) {
+    pub(super) fn expect_record(
+        &mut self,
+        record: &Service,
+        pending_hosts: Vec<bool>,
+        at: Duration,
+    ) {
         let Some(number) = self.recorder.record_change(at) else {
             return;
         };
         let key = (record.hostname.clone(), record.id.clone());
         self.pending.entry(key).or_default().push(PendingChange {
             number,
-            stamp: record.updated,
-            missing: awaited.iter().filter(|awaited| **awaited).count(),
-            pending_hosts: awaited,
+            timestamp: record.updated,
+            missing: pending_hosts
+                .iter()
+                .filter(|is_pending| **is_pending)
+                .count(),
+            pending_hosts,
         });
     }
 
@@ -65,7 +73,8 @@ impl SpreadWatch {
             return;
         };
         changes.retain_mut(|change| {
-            if record.updated >= change.stamp && std::mem::take(&mut change.pending_hosts[host]) {
+            if record.updated >= change.timestamp && std::mem::take(&mut change.pending_hosts[host])
+            {
                 change.missing -= 1;
                 self.recorder.record_arrival(change.number, at);
             }

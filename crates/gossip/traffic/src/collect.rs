@@ -21,7 +21,7 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Maximum average bandwidth for the peers' responses, before compression; the refresh interval
 /// grows to stay below it. The summary sent to the web page is smaller than the responses.
-const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
+const RESPONSE_BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
 const QUERY_WIRE_BYTES: usize = 1000;
 
@@ -51,8 +51,8 @@ pub struct ClusterTraffic {
 
 impl HostTraffic {
     /// Responds to another agent's traffic query.
-    pub async fn respond(&self, question: PeerTrafficQuery) -> Option<Box<RawValue>> {
-        let mut report = self.last_hour().await.report(&question.traffic);
+    pub async fn respond(&self, query: PeerTrafficQuery) -> Option<Box<RawValue>> {
+        let mut report = self.last_hour().await.report(&query.traffic);
         report.guests = self.guests();
         to_raw_value(&report).ok()
     }
@@ -61,42 +61,42 @@ impl HostTraffic {
 impl ClusterTraffic {
     /// Queries all agents and sums their traffic. `snapshot` is the local host's catalog. Hosts
     /// that cannot be queried are listed as missing.
-    pub async fn summary(&self, snapshot: &Snapshot, question: TrafficQuery) -> TrafficSummary {
+    pub async fn summary(&self, snapshot: &Snapshot, query: TrafficQuery) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
-        let (hour, peers) = tokio::join!(
-            self.own.last_hour(),
-            self.query_all_agents(&host, &question)
-        );
-        let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
+        let (hour, peers) =
+            tokio::join!(self.own.last_hour(), self.query_all_agents(&host, &query));
+        let (query, peers) = self
+            .query_missing_instance_stats(&host, &hour, query, peers)
+            .await;
         let guests = self.own.guests();
         run_blocking_work(move || {
-            let mut own = hour.report(&question);
+            let mut own = hour.report(&query);
             own.guests = guests;
             let refresh = refresh_interval(peers.len(), transferred_bytes(&own, &peers));
-            let mut answers = Vec::with_capacity(peers.len() + 1);
-            for (member, answer) in peers {
-                answers.push((member.name, decode_response(answer)));
+            let mut responses = Vec::with_capacity(peers.len() + 1);
+            for (member, response) in peers {
+                responses.push((member.name, decode_response(response)));
             }
-            answers.push((host, Ok(own)));
+            responses.push((host, Ok(own)));
             let now = Timestamp::from(SystemTime::now());
-            let window_start = now.minus(Duration::from_secs(question.window_seconds));
+            let window_start = now.minus(Duration::from_secs(query.window_seconds));
             for host in departed.values() {
                 // The host may have returned since the snapshot was taken.
-                if answers.iter().any(|(name, _)| *name == host.name) {
+                if responses.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
                 if let Some(reason) = absence_reason(host, window_start) {
-                    answers.push((host.name.clone(), Err(reason.to_owned())));
+                    responses.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
-            TrafficSummary::from_responses(now, question.window_seconds, refresh, &answers)
+            TrafficSummary::from_responses(now, query.window_seconds, refresh, &responses)
         })
         .await
     }
 
     /// Queries all other members, except those that run other software such as Serf.
-    async fn query_all_agents(&self, from: &str, question: &TrafficQuery) -> PeerResponses {
+    async fn query_all_agents(&self, from: &str, query: &TrafficQuery) -> PeerResponses {
         let mut members = self
             .gossip
             .as_ref()
@@ -105,17 +105,17 @@ impl ClusterTraffic {
         members.retain(|member| {
             member.name != from && member_meta::kind(&member.meta) != Kind::Foreign
         });
-        self.ask_members(from, question, members).await
+        self.ask_members(from, query, members).await
     }
 
     /// Returns each member's response or error; empty without gossip.
     pub(crate) async fn ask_members(
         &self,
         from: &str,
-        question: &TrafficQuery,
+        query: &TrafficQuery,
         members: Vec<Member>,
     ) -> PeerResponses {
-        let traffic = question.clone();
+        let traffic = query.clone();
         match &self.gossip {
             Some(gossip) => {
                 peer_query::query_members(gossip, from, members, &PeerTrafficQuery { traffic })
@@ -141,19 +141,21 @@ fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'stat
     }
 }
 
-fn decode_response(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
-    let answer = answer.map_err(|error| match error.kind {
+fn decode_response(response: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
+    let response = response.map_err(|error| match error.kind {
         JoinErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
         _ => error.reason,
     })?;
-    sys::json::decode(answer.get()).map_err(|_| "malformed response".to_owned())
+    sys::json::decode(response.get()).map_err(|_| "malformed response".to_owned())
 }
 
 /// Returns the bytes that one summary costs the network.
 fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
-    let answers = peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let of_peers: usize = answers
-        .map(|answer| answer.get().len() + QUERY_WIRE_BYTES)
+    let responses = peers
+        .iter()
+        .filter_map(|(_, response)| response.as_ref().ok());
+    let of_peers: usize = responses
+        .map(|response| response.get().len() + QUERY_WIRE_BYTES)
         .sum();
     // Also count this host's own report, because it reaches the web page as part of each summary.
     of_peers + sys::json::encode(own).len()
@@ -162,7 +164,7 @@ fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
 /// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
 fn refresh_interval(peers: usize, bytes: usize) -> Duration {
     let for_processor = REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
-    let for_network = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MAX);
+    let for_network = Duration::from_secs_f64(bytes as f64 / RESPONSE_BYTES_PER_SECOND_MAX);
     REFRESH_INTERVAL_MIN.max(for_processor).max(for_network)
 }
 
@@ -209,19 +211,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn question_with_any_window_and_unknown_keys_is_answered() {
         let traffic = HostTraffic::default();
-        let question = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
-        let question = serde_json::from_str(question).unwrap();
-        let answer = traffic.respond(question).await.unwrap();
+        let query = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
+        let query = serde_json::from_str(query).unwrap();
+        let response = traffic.respond(query).await.unwrap();
         assert_eq!(
-            answer.get(),
+            response.get(),
             r#"{"seconds":0.0,"trouble":null,"services":[]}"#
         );
     }
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
-        assert_messages_survive::<PeerTrafficQuery>(gossip_messages("traffic-question"));
-        assert_messages_survive::<HostReport>(gossip_messages("traffic-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+        assert_messages_round_trip::<PeerTrafficQuery>(gossip_messages("traffic-question"));
+        assert_messages_round_trip::<HostReport>(gossip_messages("traffic-answer"));
     }
 }

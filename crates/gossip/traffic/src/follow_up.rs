@@ -16,53 +16,53 @@ use crate::{
 impl ClusterTraffic {
     /// Repeats the query to the peers whose responses lack the instances of a service with errors.
     /// Returns the new query, and all responses.
-    pub(crate) async fn follow_up(
+    pub(crate) async fn query_missing_instance_stats(
         &self,
         from: &str,
-        hour: &TrafficHistory,
-        question: TrafficQuery,
+        history: &TrafficHistory,
+        query: TrafficQuery,
         peers: PeerResponses,
     ) -> (TrafficQuery, PeerResponses) {
-        if question.service.is_some() {
-            return (question, peers);
+        if query.service.is_some() {
+            return (query, peers);
         }
-        let hour = hour.clone();
+        let history = history.clone();
         let planning = sys::task::run_blocking_work(move || {
-            let (question, members) = plan_follow_up(&hour, question, &peers);
-            (question, members, peers)
+            let (query, members) = plan_follow_up(&history, query, &peers);
+            (query, members, peers)
         });
-        let (question, members, mut peers) = planning.await;
-        for (member, answer) in self.ask_members(from, &question, members).await {
+        let (query, members, mut peers) = planning.await;
+        for (member, response) in self.ask_members(from, &query, members).await {
             let first = peers.iter_mut().find(|(peer, _)| peer.name == member.name);
-            if let (Some(first), Ok(answer)) = (first, answer) {
-                first.1 = Ok(answer);
+            if let (Some(first), Ok(response)) = (first, response) {
+                first.1 = Ok(response);
             }
         }
-        (question, peers)
+        (query, peers)
     }
 }
 
 /// Returns the follow-up query and the members to send it to.
 fn plan_follow_up(
-    hour: &TrafficHistory,
-    mut question: TrafficQuery,
+    history: &TrafficHistory,
+    mut query: TrafficQuery,
     peers: &PeerResponses,
 ) -> (TrafficQuery, Vec<Member>) {
-    let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
-        let report: HostReport = sys::json::decode(answer.as_ref().ok()?.get()).ok()?;
+    let reports = Vec::from_iter(peers.iter().filter_map(|(member, response)| {
+        let report: HostReport = sys::json::decode(response.as_ref().ok()?.get()).ok()?;
         Some((member, report.services))
     }));
-    let own = hour.report(&question).services;
+    let own = history.report(&query).services;
     let rows = reports.iter().flat_map(|(_, rows)| rows).chain(&own);
     let with_errors = rows.filter(|row| row.has_errors());
-    question.instances_of = BTreeSet::from_iter(with_errors.map(|row| row.name.clone()));
+    query.instances_of = BTreeSet::from_iter(with_errors.map(|row| row.name.clone()));
     let incomplete = reports
         .iter()
-        .filter(|(_, rows)| rows.iter().any(|row| lacks_instances(row, &question)));
+        .filter(|(_, rows)| rows.iter().any(|row| lacks_instances(row, &query)));
     let members = incomplete.map(|(member, _)| (*member).clone()).collect();
-    (question, members)
+    (query, members)
 }
 
-fn lacks_instances(row: &ServiceRow, question: &TrafficQuery) -> bool {
-    !row.callers.is_empty() && !row.has_errors() && question.instances_of.contains(&row.name)
+fn lacks_instances(row: &ServiceRow, query: &TrafficQuery) -> bool {
+    !row.callers.is_empty() && !row.has_errors() && query.instances_of.contains(&row.name)
 }

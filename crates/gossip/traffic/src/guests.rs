@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use proxy::calls::Unit;
+use proxy::calls::CallUnit;
 use serde::{Deserialize, Serialize};
 use sys::lock;
 
@@ -26,7 +26,7 @@ pub struct GuestCalls {
     /// Name of the service.
     pub service: String,
     /// Whether the calls are requests or connections.
-    pub unit: Unit,
+    pub unit: CallUnit,
     /// Number of calls since the last report.
     pub total: u32,
     /// Connections that are open now.
@@ -144,7 +144,7 @@ mod tests {
         };
         let calls = |total, open| GuestCalls {
             service: "db".to_owned(),
-            unit: Unit::Connections,
+            unit: CallUnit::Connections,
             total,
             open,
         };

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    report::{CURVE_STEP, CURVE_STEPS, HostReport, TrafficQuery, round_significant},
+    report::{HostReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, TrafficQuery, round_significant},
     table::{ServiceRow, TrafficTable},
 };
 
@@ -19,7 +19,7 @@ const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// This gives about 70 slices in all.
 const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
-    (Duration::from_secs(60), CURVE_STEP),
+    (Duration::from_secs(60), RATE_CURVE_STEP),
     (Duration::ZERO, Duration::from_secs(2)),
 ];
 
@@ -33,7 +33,7 @@ pub(crate) struct TrafficHistory {
     /// Gauges from the last sample: open connections, overdue requests and closed ports.
     open: Arc<TrafficTable>,
     /// Why a data plane could not be read for the last sample.
-    pub(crate) trouble: Option<String>,
+    pub(crate) last_error: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ pub(crate) struct DataPlaneSample {
     /// Calls since the previous sample, without open connections.
     pub(crate) calls: TrafficTable,
     pub(crate) open: TrafficTable,
-    pub(crate) trouble: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 impl TimeSlice {
@@ -80,13 +80,13 @@ impl TrafficHistory {
             slices: VecDeque::new(),
             end: start,
             open: Arc::default(),
-            trouble: None,
+            last_error: None,
         }
     }
 
     pub(crate) fn record(&mut self, at: Instant, sample: DataPlaneSample) {
         let length = at - std::mem::replace(&mut self.end, at);
-        (self.open, self.trouble) = (sample.open.into(), sample.trouble);
+        (self.open, self.last_error) = (sample.open.into(), sample.error);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
         // How long ago the oldest slice in `kept` ended.
         let mut age = Duration::ZERO;
@@ -126,9 +126,9 @@ impl TrafficHistory {
 
     /// Builds this host's report for a query. It sums the time slices that lie mostly within the
     /// query's window, and always includes the newest slice.
-    pub(crate) fn report(&self, question: &TrafficQuery) -> HostReport {
-        let window = Duration::from_secs(question.window_seconds);
-        let service = question.service.as_ref();
+    pub(crate) fn report(&self, query: &TrafficQuery) -> HostReport {
+        let window = Duration::from_secs(query.window_seconds);
+        let service = query.service.as_ref();
         let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
         let (mut table, mut observed) = (TrafficTable::default(), Duration::ZERO);
         let mut without_instances = Duration::ZERO;
@@ -145,15 +145,14 @@ impl TrafficHistory {
             for (step, weight) in overlapped_curve_steps(age, slice.length) {
                 for row in rows() {
                     let curve = &mut table.row_or_insert(&row.name, row.unit).curve;
-                    curve.resize(CURVE_STEPS, 0.0);
+                    curve.resize(RATE_CURVE_POINTS, 0.0);
                     curve[step] += row.sum(|caller| caller.total) as f32 * weight;
                 }
             }
         }
         if service.is_none() {
-            table.retain_instances(|row| {
-                row.has_errors() || question.instances_of.contains(&row.name)
-            });
+            table
+                .retain_instances(|row| row.has_errors() || query.instances_of.contains(&row.name));
         }
         let mut services = table.into_rows();
         for rate in services.iter_mut().flat_map(|row| &mut row.curve) {
@@ -163,7 +162,7 @@ impl TrafficHistory {
             seconds: observed.as_secs_f64(),
             instance_seconds: (!without_instances.is_zero())
                 .then(|| (observed - without_instances).as_secs_f64()),
-            trouble: self.trouble.clone(),
+            trouble: self.last_error.clone(),
             services,
             guests: Vec::new(),
         }
@@ -181,20 +180,20 @@ impl TrafficHistory {
 /// Multiplying the slice's call count by the weight gives the calls per second that it adds to the
 /// step.
 fn overlapped_curve_steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
-    let ages = (0..).map(|number| CURVE_STEP * number);
-    let steps = (0..CURVE_STEPS).rev().zip(ages);
+    let ages = (0..).map(|number| RATE_CURVE_STEP * number);
+    let steps = (0..RATE_CURVE_POINTS).rev().zip(ages);
     steps.filter_map(move |(step, end)| {
         let overlap = (age + length)
-            .min(end + CURVE_STEP)
+            .min(end + RATE_CURVE_STEP)
             .saturating_sub(age.max(end));
-        let weight = overlap.div_duration_f32(length) / CURVE_STEP.as_secs_f32();
+        let weight = overlap.div_duration_f32(length) / RATE_CURVE_STEP.as_secs_f32();
         (weight > 0.0).then_some((step, weight))
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use proxy::calls::Unit;
+    use proxy::calls::CallUnit;
 
     use super::*;
     use crate::table::{CallerRow, InstanceRow};
@@ -211,7 +210,7 @@ mod tests {
         for service in services {
             sample
                 .calls
-                .row_or_insert(service, Unit::Requests)
+                .row_or_insert(service, CallUnit::Requests)
                 .add(&CallerRow {
                     name: caller.to_owned(),
                     total,
@@ -238,7 +237,7 @@ mod tests {
             let (web, seconds) = (&report.services[0], report.seconds);
             assert!((seconds - window as f64).abs() <= tolerance, "{seconds}");
             assert_eq!((web.callers[0].total as f64 / seconds).round(), 100.0);
-            assert_eq!(web.curve, [100.0; CURVE_STEPS]);
+            assert_eq!(web.curve, [100.0; RATE_CURVE_POINTS]);
         }
     }
 
@@ -253,8 +252,8 @@ mod tests {
                 .pop()
                 .map(|row| (row.callers.len(), row.curve.len()))
         };
-        assert_eq!(after_minutes(0, 10), Some((1, CURVE_STEPS)));
-        assert_eq!(after_minutes(2, 60), Some((0, CURVE_STEPS)));
+        assert_eq!(after_minutes(0, 10), Some((1, RATE_CURVE_POINTS)));
+        assert_eq!(after_minutes(2, 60), Some((0, RATE_CURVE_POINTS)));
         assert_eq!(after_minutes(9, 60), None);
         assert_eq!(after_minutes(48, 3600), Some((1, 0)));
         assert_eq!(after_minutes(8, 3600), None);
@@ -265,7 +264,7 @@ mod tests {
         let mut hour = TrafficHistory::new(Instant::now());
         for _ in 0..60 {
             let mut sample = DataPlaneSample::default();
-            let row = sample.calls.row_or_insert("web", Unit::Requests);
+            let row = sample.calls.row_or_insert("web", CallUnit::Requests);
             row.instances.extend((0..500).map(|number| InstanceRow {
                 id: format!("{number:01000}"),
                 total: 1,

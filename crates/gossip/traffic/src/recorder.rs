@@ -11,8 +11,8 @@ use catalog::Snapshot;
 use discovery::{CallerIndex, CallerKey, DiscoveryStatus};
 use proxy::{
     calls::{
-        CallSource, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
-        UndetectableErrors, Unit,
+        CallSource, CallUnit, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
+        UndetectableErrors,
     },
     plane::Reports,
 };
@@ -34,18 +34,18 @@ use crate::{
 /// interval is chosen so that sampling takes 1 % of the time.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
-const SAMPLE_INTERVAL_FACTOR: u32 = 100;
+const INTERVAL_PER_SAMPLING_TIME: u32 = 100;
 /// Minimum time between two samples that queries trigger. If sampling is slow,
-/// `QUERY_INTERVAL_FACTOR` extends the interval, so that sampling takes at most a fifth of the
+/// `ON_DEMAND_INTERVAL_PER_SAMPLING_TIME` extends the interval, so that sampling takes at most a fifth of the
 /// time.
-const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const QUERY_INTERVAL_FACTOR: u32 = 5;
+const ON_DEMAND_SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const ON_DEMAND_INTERVAL_PER_SAMPLING_TIME: u32 = 5;
 /// How long to wait for discovery to report a new container that has already made a call.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+const CALLER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a probe waits for a new sample; longer than the data planes' own timeouts.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const DATA_PLANE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handle to this host's recorded traffic. Clones share the data.
 #[derive(Debug, Clone)]
@@ -107,8 +107,8 @@ impl HostTraffic {
     }
 
     /// Whether all data planes responded when last sampled.
-    pub fn is_complete(&self) -> bool {
-        self.hour_tx.borrow().trouble.is_none()
+    pub fn was_last_sample_complete(&self) -> bool {
+        self.hour_tx.borrow().last_error.is_none()
     }
 
     /// Takes a new sample and returns the last hour's traffic. If the data planes respond too
@@ -120,7 +120,7 @@ impl HostTraffic {
 
     /// Samples the data planes now, so that a hung one is noticed.
     pub async fn probe_data_planes(&self) {
-        self.wait_for_sample(PROBE_TIMEOUT).await;
+        self.wait_for_sample(DATA_PLANE_PROBE_TIMEOUT).await;
     }
 
     async fn wait_for_sample(&self, within: Duration) {
@@ -145,19 +145,19 @@ impl Recorder {
                 routes: &view.routes,
                 has_host_network,
             };
-            let (readout, trouble) = self.planes.take_calls(reading).await;
+            let (counts, error) = self.planes.take_calls(reading).await;
             let took = began.elapsed();
-            let calls = readout.calls;
+            let calls = counts.calls;
             // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
             lock(&traffic.totals).record(&calls, &newest.routes);
             let containers = self.wait_for_caller_names(&calls, &unnamed).await;
             unnamed = unnamed_sources(&calls, &containers);
             let mut sample = DataPlaneSample {
-                trouble,
+                error,
                 ..build_sample(&calls, &containers, &view.catalog.hostname)
             };
-            for calls in readout.instances {
+            for calls in counts.instances {
                 add_instance(&mut sample, calls, &newest.catalog);
             }
             lock(&traffic.guests).add_to(&mut sample);
@@ -186,7 +186,7 @@ impl Recorder {
             .sources_rx
             .wait_for(|sources| unnamed_sources(calls, &sources.containers).is_subset(unnamed));
         // On a timeout, calls from callers that still have no name are attributed to this host.
-        let _ = timeout(DISCOVERY_TIMEOUT, named).await;
+        let _ = timeout(CALLER_DISCOVERY_TIMEOUT, named).await;
         self.sources_rx.borrow().containers.clone()
     }
 
@@ -200,10 +200,15 @@ impl Recorder {
         has_host_network: bool,
     ) {
         let interval =
-            (took * SAMPLE_INTERVAL_FACTOR).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
-        let question = async {
+            (took * INTERVAL_PER_SAMPLING_TIME).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
+        let sample_requested = async {
             // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
-            sleep_until(began + QUERY_INTERVAL_MIN.max(took * QUERY_INTERVAL_FACTOR)).await;
+            sleep_until(
+                began
+                    + ON_DEMAND_SAMPLE_INTERVAL_MIN
+                        .max(took * ON_DEMAND_INTERVAL_PER_SAMPLING_TIME),
+            )
+            .await;
             traffic.wanted.notified().await;
         };
         let host_network_changed = async {
@@ -214,7 +219,7 @@ impl Recorder {
         };
         tokio::select! {
             () = sleep_until(began + interval) => {}
-            () = question => {}
+            () = sample_requested => {}
             // Sample at once when the first host-network container starts or the last one stops,
             // because the proxy learns of that only through a sample. The future returns `false` if
             // discovery has stopped.
@@ -303,7 +308,7 @@ fn build_sample(
 
 fn add_instance(sample: &mut DataPlaneSample, calls: InstanceCallCounts, catalog: &Snapshot) {
     let name = calls.name;
-    let unit = Unit::default();
+    let unit = CallUnit::default();
     // The record of a removed instance is kept for hours, so its version is still known.
     let record = catalog.service(&name.host, &name.id);
     let version = record.map_or("", |record| record.image_tag());

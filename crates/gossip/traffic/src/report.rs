@@ -9,9 +9,9 @@ use crate::table::ServiceRow;
 /// The time windows that a summary can cover, as (name, seconds). The choice is small so that API
 /// clients can share cached summaries.
 pub const SUMMARY_WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
-/// Time between two points of a service's call rate curve, which has [`CURVE_STEPS`] points.
-pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
-pub(crate) const CURVE_STEPS: usize = 30;
+/// Time between two points of a service's call rate curve, which has [`RATE_CURVE_POINTS`] points.
+pub(crate) const RATE_CURVE_STEP: Duration = Duration::from_secs(20);
+pub(crate) const RATE_CURVE_POINTS: usize = 30;
 
 /// Request for the calls of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

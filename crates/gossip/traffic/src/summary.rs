@@ -7,12 +7,12 @@ use std::{
 };
 
 use catalog::Timestamp;
-use proxy::calls::{Histogram, Unit};
+use proxy::calls::{CallUnit, Histogram};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    report::{CURVE_STEP, CURVE_STEPS, HostReport, round_significant},
+    report::{HostReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, round_significant},
     table::{CallerKind, CallerRow, InstanceRow, ServiceRow, TrafficTable},
 };
 
@@ -69,7 +69,7 @@ pub struct ServiceTraffic {
     /// Name of the service.
     pub name: String,
     /// Whether the service's calls are requests or connections.
-    pub unit: Unit,
+    pub unit: CallUnit,
     /// Number of calls.
     pub total: u64,
     /// Calls per second.
@@ -190,11 +190,11 @@ impl TrafficSummary {
         at: Timestamp,
         window_seconds: u64,
         refresh: Duration,
-        answers: &[HostResponse],
+        responses: &[HostResponse],
     ) -> Self {
         let (mut table, mut rates) = (TrafficTable::default(), HashMap::new());
         let mut instance_rates = HashMap::new();
-        for report in answers.iter().flat_map(|(_, report)| report) {
+        for report in responses.iter().flat_map(|(_, report)| report) {
             table.add(&report.services);
             // Each host covers a different period, so add up the rates rather than the totals.
             for row in &report.services {
@@ -217,13 +217,13 @@ impl TrafficSummary {
             });
             service
         };
-        let mut hosts = Vec::from_iter(answers.iter().map(TrafficHost::from_response));
+        let mut hosts = Vec::from_iter(responses.iter().map(TrafficHost::from_response));
         hosts.sort_by(|left, right| left.name.cmp(&right.name));
         Self {
             at,
             window_seconds,
             refresh_ms: u64::try_from(refresh.as_millis()).unwrap_or(u64::MAX),
-            curve_step_seconds: CURVE_STEP.as_secs(),
+            curve_step_seconds: RATE_CURVE_STEP.as_secs(),
             hosts,
             services: table.rows().iter().map(service).collect(),
         }
@@ -231,9 +231,9 @@ impl TrafficSummary {
 }
 
 impl TrafficHost {
-    fn from_response((name, answer): &HostResponse) -> Self {
+    fn from_response((name, response): &HostResponse) -> Self {
         let empty = HostReport::default();
-        let report = answer.as_ref().unwrap_or(&empty);
+        let report = response.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
         // Report missing latencies only if some callers are unknown, because only data planes that
         // cannot identify callers fail to measure latency. On the others, a missing latency just
@@ -241,12 +241,12 @@ impl TrafficHost {
         let is_untimed = |row: &ServiceRow| {
             let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
             let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
-            row.unit == Unit::Requests && has_unknown && row.latency.count() == 0
+            row.unit == CallUnit::Requests && has_unknown && row.latency.count() == 0
         };
         Self {
             name: name.clone(),
             seconds: (report.seconds * 10.0).round() / 10.0,
-            missing: answer.as_ref().err().cloned(),
+            missing: response.as_ref().err().cloned(),
             trouble: report.trouble.clone(),
             lacks_latency: report.services.iter().any(is_untimed),
             lacks_callers: callers.any(|caller| caller.kind == CallerKind::Unknown),
@@ -294,7 +294,7 @@ impl ServiceTraffic {
                 0 => 0.0,
                 _ => share(row.latency.count()),
             },
-            curve: curve.take(CURVE_STEPS).collect(),
+            curve: curve.take(RATE_CURVE_POINTS).collect(),
             callers,
             ..Self::default()
         }
@@ -367,13 +367,13 @@ fn quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn summary(answers: &[(&str, Result<&str, &str>)]) -> TrafficSummary {
-        let answers = answers.iter().map(|(host, answer)| {
-            let report = answer.map(|json| serde_json::from_str(json).unwrap());
+    fn summary(responses: &[(&str, Result<&str, &str>)]) -> TrafficSummary {
+        let responses = responses.iter().map(|(host, response)| {
+            let report = response.map(|json| serde_json::from_str(json).unwrap());
             ((*host).to_owned(), report.map_err(str::to_owned))
         });
-        let answers = Vec::from_iter(answers);
-        TrafficSummary::from_responses(Timestamp::EPOCH, 60, Duration::ZERO, &answers)
+        let responses = Vec::from_iter(responses);
+        TrafficSummary::from_responses(Timestamp::EPOCH, 60, Duration::ZERO, &responses)
     }
 
     #[test]
@@ -394,7 +394,7 @@ mod tests {
         assert_eq!((web.total, web.per_second, web.open), (6600, 119.9, 3));
         assert_eq!((web.error_share, web.timed_share), (Some(0.01), 0.91));
         assert_eq!((web.p50_ms, web.p99_ms), (Some(0.981), Some(1004.0)));
-        assert_eq!((web.curve[0], web.curve.len()), (99.5, CURVE_STEPS));
+        assert_eq!((web.curve[0], web.curve.len()), (99.5, RATE_CURVE_POINTS));
         let callers = web.callers.iter();
         let callers = callers.map(|caller| (&*caller.name, caller.per_second));
         assert_eq!(Vec::from_iter(callers), [("shop", 110.0), ("c", 9.9)]);

@@ -2,7 +2,7 @@
 //!
 //! The rows are also part of the responses between agents: keys may be added, but never changed.
 
-use proxy::calls::{Histogram, UndetectableErrors, Unit};
+use proxy::calls::{CallUnit, Histogram, UndetectableErrors};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ pub(crate) struct TrafficTable(Vec<ServiceRow>);
 #[serde(default)]
 pub(crate) struct ServiceRow {
     pub(crate) name: String,
-    pub(crate) unit: Unit,
+    pub(crate) unit: CallUnit,
     pub(crate) latency: Histogram,
     /// Call counts per caller, sorted by the caller's kind and name.
     pub(crate) callers: Vec<CallerRow>,
@@ -112,7 +112,7 @@ impl TrafficTable {
     }
 
     /// Returns the row of a service, an empty one if it is new.
-    pub(crate) fn row_or_insert(&mut self, name: &str, unit: Unit) -> &mut ServiceRow {
+    pub(crate) fn row_or_insert(&mut self, name: &str, unit: CallUnit) -> &mut ServiceRow {
         let position = self.0.binary_search_by(|row| row.name.as_str().cmp(name));
         let row = find_or_insert(&mut self.0, position, || ServiceRow {
             name: name.to_owned(),
@@ -214,8 +214,11 @@ impl ServiceRow {
     }
 
     /// Returns the sum of one counter over all callers.
-    pub(crate) fn sum(&self, figure: impl Fn(&CallerRow) -> u64) -> u64 {
-        self.callers.iter().map(figure).fold(0, u64::saturating_add)
+    pub(crate) fn sum(&self, counter: impl Fn(&CallerRow) -> u64) -> u64 {
+        self.callers
+            .iter()
+            .map(counter)
+            .fold(0, u64::saturating_add)
     }
 }
 

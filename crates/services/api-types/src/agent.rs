@@ -34,12 +34,12 @@ impl AgentStatus {
         let is_stale = self
             .awaited
             .iter()
-            .any(|part| part == View::PENDING_CATALOG_SYNC);
+            .any(|part| part == View::PENDING_STEP_CATALOG_SYNC);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
                 .because("no cluster member responds")
                 .fix("check this machine's network")
-                .run("sidecar doctor")
+                .with_command("sidecar doctor")
         })
     }
 }

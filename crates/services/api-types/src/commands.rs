@@ -6,11 +6,12 @@ use catalog::{Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Instance, InstanceStatus, TurnOutcome, WaitOutcome};
+use super::{DeployLockOutcome, Instance, InstanceStatus, WaitOutcome};
 
 /// Outcome of a drain or undrain.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Commanded {
+#[schemars(rename = "Commanded")]
+pub struct DrainResponse {
     pub id: String,
     pub name: String,
     pub hostname: String,
@@ -19,7 +20,7 @@ pub struct Commanded {
     /// End of the drain, if it has one.
     pub until: Option<Timestamp>,
     /// Which hosts have acknowledged the command; null for a request without `wait`.
-    pub applied: Option<Applied>,
+    pub applied: Option<HostAcknowledgements>,
     /// Whether the instance's whole host is drained, which keeps the instance out of traffic;
     /// missing if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -37,11 +38,12 @@ pub struct Commanded {
 /// State of this host's request for a service's deploy lock, which lets it replace the service's
 /// containers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Turn {
+#[schemars(rename = "Turn")]
+pub struct DeployLockResponse {
     /// The outcome of the request. `granted`: this host has the lock for 15 s. `held`: another host
     /// has it. `failed`: a host that must grant it did not respond.
-    #[schemars(extend("enum" = TurnOutcome::WORDS))]
-    pub outcome: TurnOutcome,
+    #[schemars(extend("enum" = DeployLockOutcome::WORDS))]
+    pub outcome: DeployLockOutcome,
     /// Reason why the lock was not granted.
     pub reason: Option<String>,
 }
@@ -49,14 +51,16 @@ pub struct Turn {
 /// State of a service's hold. A hold keeps traffic away from the service's new instances on this
 /// host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Hold {
+#[schemars(rename = "Hold")]
+pub struct TrafficHoldState {
     /// Whether the service has a hold now.
     pub held: bool,
 }
 
 /// Outcome of a drain or undrain of a whole host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct HostCommanded {
+#[schemars(rename = "HostCommanded")]
+pub struct HostDrainResponse {
     pub hostname: String,
     /// Whether the host is drained now.
     pub drained: bool,
@@ -65,15 +69,16 @@ pub struct HostCommanded {
     /// Whether the change is on disk, so that it lasts through a restart of the agent or the host.
     pub saved: bool,
     /// Instances of the host that have a ServicePort.
-    pub instances: Vec<HostInstance>,
+    pub instances: Vec<HostDrainInstance>,
     /// The services of these instances that now have no healthy instance on any host.
     pub down: Vec<String>,
-    pub applied: Applied,
+    pub applied: HostAcknowledgements,
 }
 
 /// An instance after a drain or undrain of its host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct HostInstance {
+#[schemars(rename = "HostInstance")]
+pub struct HostDrainInstance {
     pub id: String,
     pub name: String,
     #[schemars(with = "Status")]
@@ -88,7 +93,8 @@ pub struct HostInstance {
 /// The hosts, grouped by whether they have acknowledged a command.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Applied {
+#[schemars(rename = "Applied")]
+pub struct HostAcknowledgements {
     pub confirmed: Vec<String>,
     pub unconfirmed: Vec<String>,
     pub not_asked: Vec<String>,
@@ -97,13 +103,13 @@ pub struct Applied {
 /// Outcome of waiting for instances to reach a state on all hosts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Wait")]
-pub struct Waited {
+pub struct WaitResponse {
     /// The outcome of the wait. `confirmed`: every host has confirmed. `unconfirmed`: some host has
     /// not. `unhealthy`: an instance is not healthy, or has not gone. `excluded`: a healthy
     /// instance is left out of a route. `missing`: there are fewer instances than requested.
     #[schemars(extend("enum" = WaitOutcome::WORDS))]
     pub outcome: WaitOutcome,
-    pub instances: Vec<WaitedInstance>,
+    pub instances: Vec<WaitInstanceState>,
     /// Hosts that have confirmed.
     pub hosts: Vec<ConfirmedHost>,
     /// Hosts that have not responded in time.
@@ -115,7 +121,8 @@ pub struct Waited {
 
 /// An instance that a wait request applies to.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct WaitedInstance {
+#[schemars(rename = "WaitedInstance")]
+pub struct WaitInstanceState {
     #[serde(flatten)]
     pub instance: Instance,
     /// The result of the instance's failed health check, or the reason why it is not routed.
@@ -137,16 +144,17 @@ pub struct ConfirmedHost {
 /// Outcome of a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "KeyChange")]
-pub struct ChangeReport {
+pub struct KeyChangeResponse {
     /// Whether the change is complete.
     pub done: bool,
     /// Hosts that have not applied the change.
-    pub hosts: Vec<HostProblem>,
+    pub hosts: Vec<HostKeyChangeProblem>,
 }
 
 /// A host that has not applied a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct HostProblem {
+#[schemars(rename = "HostProblem")]
+pub struct HostKeyChangeProblem {
     pub name: String,
     pub problem: String,
 }

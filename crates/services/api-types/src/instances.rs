@@ -7,7 +7,7 @@ use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{InstanceStatus, Mode, PrivateAccess, RouteObstacle, Transport};
+use super::{InstanceStatus, Mode, PrivateAccess, Transport, UnroutedReason};
 
 /// Instances, sorted by host and ID.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -61,13 +61,14 @@ pub struct Instance {
     pub closes: bool,
     /// The instance's Compose project; only present for an instance of `sidecar compose`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub project: Option<ProjectPart>,
+    pub project: Option<InstanceProject>,
 }
 
 /// The multi-host Compose project that an instance belongs to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct ProjectPart {
+#[schemars(rename = "ProjectPart")]
+pub struct InstanceProject {
     /// Name of the project.
     pub name: String,
     /// The services in the project's Compose file. Those that were added later may be missing.
@@ -104,7 +105,7 @@ impl From<&Service> for Instance {
         let declared = service
             .port_list()
             .len()
-            .saturating_sub(service.traits.observed_port_count());
+            .saturating_sub(service.tags.undeclared_port_count());
         let ports = service
             .port_list()
             .iter()
@@ -134,17 +135,13 @@ impl From<&Service> for Instance {
             mode: proxy_mode_of(service),
             weight: service.weight(),
             ports: ports.collect(),
-            sticky: service.traits.sticky().map(|sticky| sticky.to_string()),
-            backup: service.traits.is_backup(),
-            closes: service.traits.closes_connections(),
-            project: service.project().map(|name| ProjectPart {
+            sticky: service.tags.sticky().map(|sticky| sticky.to_string()),
+            backup: service.tags.is_backup(),
+            closes: service.tags.closes_connections_on_failure(),
+            project: service.project().map(|name| InstanceProject {
                 name: name.to_owned(),
-                services: service
-                    .traits
-                    .project_services()
-                    .map(str::to_owned)
-                    .collect(),
-                data: service.traits.has_data(),
+                services: service.tags.project_services().map(str::to_owned).collect(),
+                data: service.tags.has_data(),
             }),
         }
     }
@@ -182,7 +179,7 @@ impl Instance {
     }
 
     /// Returns the instance's Compose service name, if it is part of a project.
-    pub fn short_name(&self) -> Option<&str> {
+    pub fn compose_service_name(&self) -> Option<&str> {
         let project = &self.project.as_ref()?.name;
         self.name.strip_prefix(project)?.strip_prefix('/')
     }
@@ -266,7 +263,7 @@ pub struct InstanceRoute {
     pub routed: bool,
     /// Why the instance is not routed: `not-alive`, `reserve`, `standby`, `pending`, or the reason
     /// of an exclusion; null if the instance is routed.
-    pub reason: Option<RouteObstacle>,
+    pub reason: Option<UnroutedReason>,
     /// The `reason` as a sentence.
     pub explanation: Option<String>,
 }
@@ -285,7 +282,8 @@ pub struct Container {
 
 /// The service and the containers that a name refers to on the agent's host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Named {
+#[schemars(rename = "Named")]
+pub struct NameLookupResponse {
     /// Number of instances of the service with this name, on all hosts and without removed ones.
     pub instances: usize,
     /// The container with this name; null if there is none.

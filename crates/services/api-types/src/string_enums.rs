@@ -93,7 +93,7 @@ words! {
         Passed = "passed",
     }
     /// How a service ran on a host before a deploy.
-    Behaviour {
+    PreDeployBehaviour {
         Absent = "absent",
         Steady = "steady",
         Recycling = "recycling",
@@ -146,7 +146,7 @@ words! {
     }
 
     /// Reason why a port is not routed to an instance.
-    RouteObstacle {
+    UnroutedReason {
         NotAlive = "not-alive",
         Reserve = "reserve",
         Standby = "standby",
@@ -179,7 +179,7 @@ words! {
     }
 
     /// The data plane of a host: a value of `SIDECAR_PROXY`.
-    PlaneKind {
+    DataPlaneName {
         Builtin = "builtin",
         Kernel = "kernel",
         Haproxy = "haproxy",
@@ -188,7 +188,7 @@ words! {
     }
 
     /// Outcome of a request to acquire or release a host's deploy lock.
-    TurnOutcome {
+    DeployLockOutcome {
         Granted = "granted",
         Held = "held",
         Failed = "failed",

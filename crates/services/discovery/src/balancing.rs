@@ -18,7 +18,7 @@ pub(crate) const BALANCING_LABELS: [&str; 4] = [
     ON_UNHEALTHY_LABEL,
 ];
 /// Maximum length of a value in messages, in characters.
-const VALUE_CHARS_MAX: usize = 80;
+const SHOWN_VALUE_CHARS_MAX: usize = 80;
 
 /// Applies the load-balancing settings to a service record, and returns a diagnostic for each
 /// invalid one. `value` looks up a setting by name.
@@ -28,9 +28,9 @@ pub(crate) fn apply_settings<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Vec<Diagnostic> {
-    let mut mistakes = Vec::new();
+    let mut diagnostics = Vec::new();
     if !service.port_list().iter().any(Port::is_routable) {
-        return mistakes;
+        return diagnostics;
     }
     let value = |name: &str| value(name).unwrap_or_default().trim();
     for name in [STICKY_LABEL, BACKUP_LABEL, ON_UNHEALTHY_LABEL] {
@@ -40,43 +40,43 @@ pub(crate) fn apply_settings<'a>(
             }
             value => value,
         };
-        if let Err((expected, likely)) = apply_setting(&mut service.traits, name, value) {
-            let value = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
-            let remark = Diagnostic::new(format!("{name}={value:?} is not one of {expected}"));
-            mistakes.push(match likely {
-                Some(likely) => remark.set_label(name, likely),
-                None => remark.remove_label(name),
+        if let Err((expected, likely)) = apply_setting(&mut service.tags, name, value) {
+            let value = String::from_iter(value.chars().take(SHOWN_VALUE_CHARS_MAX));
+            let diagnostic = Diagnostic::new(format!("{name}={value:?} is not one of {expected}"));
+            diagnostics.push(match likely {
+                Some(likely) => diagnostic.set_label(name, likely),
+                None => diagnostic.remove_label(name),
             });
         }
     }
-    if let Some(sticky) = service.traits.sticky().filter(StickyMode::needs_http)
+    if let Some(sticky) = service.tags.sticky().filter(StickyMode::needs_http)
         && service.mode() == Some(ProxyMode::Tcp)
     {
         let text = format!(
             "{STICKY_LABEL}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY_LABEL}=client"
         );
-        mistakes.push(Diagnostic::new(text).set_label("ProxyMode", "http"));
+        diagnostics.push(Diagnostic::new(text).set_label("ProxyMode", "http"));
     }
-    mistakes
+    diagnostics
 }
 
 /// Applies one load-balancing setting. If `value` is invalid, the error holds a list of the valid
 /// values, and the value that the user probably meant.
 fn apply_setting(
-    traits: &mut Tags,
+    tags: &mut Tags,
     name: &str,
     value: &str,
 ) -> Result<(), (&'static str, Option<&'static str>)> {
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     match name {
         _ if value.is_empty() || parse_bool(value) == Some(false) => {}
-        STICKY_LABEL => traits.set_sticky(
+        STICKY_LABEL => tags.set_sticky(
             &StickyMode::parse(value)
                 .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
         ),
-        BACKUP_LABEL if parse_bool(value) == Some(true) => traits.set_backup(),
+        BACKUP_LABEL if parse_bool(value) == Some(true) => tags.set_backup(),
         BACKUP_LABEL => return Err(("true, false", None)),
-        _ if is("close") => traits.set_closes_connections(),
+        _ if is("close") => tags.set_closes_connections_on_failure(),
         _ if is("keep") => {}
         _ => return Err(("close, keep", Some("close"))),
     }

@@ -12,8 +12,8 @@ use std::{
 };
 
 /// How long finished leases are kept, and how many of them at most.
-const FINISHED_LEASE_TTL: Duration = Duration::from_secs(300);
-const FINISHED_LEASES_MAX: usize = 4096;
+const ENDED_LEASE_RETENTION: Duration = Duration::from_secs(300);
+const ENDED_LEASES_MAX: usize = 4096;
 
 /// Finds a running or recently stopped container by its IP address or cgroup. Includes containers
 /// that are not announced as services.
@@ -144,8 +144,8 @@ impl CallerIndex {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
         ends.sort_unstable();
-        let surplus = ends.iter().rev().nth(FINISHED_LEASES_MAX).copied();
-        let last_expired = surplus.max(now.checked_sub(FINISHED_LEASE_TTL));
+        let surplus = ends.iter().rev().nth(ENDED_LEASES_MAX).copied();
+        let last_expired = surplus.max(now.checked_sub(ENDED_LEASE_RETENTION));
         let is_expired = |until: SystemTime| Some(until) <= last_expired;
         self.leases.retain(|_, leases| {
             leases.retain(|lease| !lease.until.is_some_and(is_expired));
@@ -208,7 +208,7 @@ mod tests {
     fn ended_leases_are_bounded_in_time_and_number() {
         let mut containers = CallerIndex::default();
         let mut many = running("web", 0, 0);
-        let groups = (1..FINISHED_LEASES_MAX as u64).map(CallerKey::ControlGroup);
+        let groups = (1..ENDED_LEASES_MAX as u64).map(CallerKey::ControlGroup);
         many.get_mut("web").unwrap().caller_keys.extend(groups);
         containers.update(&running("job", u64::MAX, 0), true, at(0));
         containers.update(&many, true, at(1));
@@ -216,12 +216,12 @@ mod tests {
         many.append(&mut running("db", 0, 2));
         containers.update(&many, true, at(2));
         assert_eq!(containers.name_by_cgroup(u64::MAX), None);
-        assert!(containers.leases.values().flatten().count() <= FINISHED_LEASES_MAX + 2);
+        assert!(containers.leases.values().flatten().count() <= ENDED_LEASES_MAX + 2);
 
         containers.record_exit("db", at(3));
         containers.update(&BTreeMap::new(), true, at(4));
         assert_eq!(containers.name_by_cgroup(0), Some("db"));
-        assert!(containers.update(&BTreeMap::new(), true, at(3) + FINISHED_LEASE_TTL));
+        assert!(containers.update(&BTreeMap::new(), true, at(3) + ENDED_LEASE_RETENTION));
         assert_eq!(containers, CallerIndex::default());
     }
 }

@@ -28,7 +28,7 @@ const CONTAINERS_STATE_FILE: StateFile = StateFile {
     // The file takes about 200 bytes per container.
     bytes_max: 16 << 20,
     kind: RetentionPolicy::Plain,
-    loss_effect: "unpublished ports are refused until Docker responds",
+    consequence_if_lost: "unpublished ports are refused until Docker responds",
 };
 
 /// The parts of [`LocalHost`] that can only be learned from the Docker daemon or from DNS.
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(CONTAINERS_STATE_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(CONTAINERS_STATE_FILE, |directory| {
             CONTAINERS_STATE_FILE.encode(
                 &directory
                     .load_json::<StoredContainers>(CONTAINERS_STATE_FILE)

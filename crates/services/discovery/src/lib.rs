@@ -15,7 +15,7 @@ mod supervise;
 pub use ::docker::EngineHealth;
 pub use containers::{CallerIndex, CallerKey};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
-pub use status::{DiscoveryStatus, Remarked, SourceStatus, rfc3339_from_now};
+pub use status::{DiscoveryStatus, SourceStatus, SubjectDiagnostics, rfc3339_from_now};
 pub use supervise::{detect_available, run};
 
 use std::{
@@ -52,7 +52,7 @@ impl SourceName {
     }
 
     /// The component name under which the source's problems are reported.
-    pub fn component(self) -> &'static str {
+    pub fn problem_component(self) -> &'static str {
         match self {
             Self::Docker => "docker",
             Self::Kubernetes => "pods",
@@ -218,7 +218,7 @@ pub fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
 }
 
 /// Like [`describe_exit`], for a run whose exit code may be unknown.
-pub fn describe_run(run: &::docker::LastRun) -> String {
+pub fn describe_last_exit(run: &::docker::LastRun) -> String {
     run.exit_code.map_or_else(
         || "exited".to_owned(),
         |code| describe_exit(code, run.is_out_of_memory),
@@ -346,7 +346,7 @@ pub struct DiscoverySettings {
     /// How a container's service name is derived.
     pub docker_naming: docker::ServiceNaming,
     /// Agent settings against which container labels are validated.
-    pub docker_rules: docker::LabelRules,
+    pub docker_rules: docker::LabelValidationRules,
     /// How long containers stay announced while the Docker daemon is unreachable; `None` means
     /// forever.
     pub docker_hold: Option<std::time::Duration>,

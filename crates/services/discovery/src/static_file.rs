@@ -128,7 +128,7 @@ impl StaticError {
         }
         let problem =
             problem.fix("correct the file, which the agent reloads automatically; to test it");
-        problem.run(format!(
+        problem.with_command(format!(
             "sidecar static check {}",
             shell_quote(&path.to_string_lossy())
         ))
@@ -150,7 +150,7 @@ pub struct StaticServices {
     /// The file's instances, with distinct IDs.
     pub instances: Vec<Instance>,
     /// Warnings about the file's content.
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Parses the text of a static file; every record has `now` as its creation time.
@@ -185,7 +185,7 @@ pub fn parse(
     let Some(List(targets)) = targets else {
         // Accept `null` with a warning, because Go encodes an empty list that way.
         let path = &config.path;
-        content.remarks.push(format!(
+        content.warnings.push(format!(
             "static file {path:?} is null instead of a list, so it has no services"
         ));
         return Ok(content);
@@ -196,15 +196,15 @@ pub fn parse(
         let instance = target_to_instance(target, config, now);
         let name = instance.service.name.clone();
         if name != written {
-            content.remarks.push(format!(
+            content.warnings.push(format!(
                 "static service {written:?} has spaces around its name, which are ignored"
             ));
         }
         if ids.insert(instance.service.id.clone()) {
-            content.remarks.extend(service_warnings(&instance.service));
+            content.warnings.extend(service_warnings(&instance.service));
             content.instances.push(instance);
         } else {
-            content.remarks.push(format!("static service {name:?} is listed again with the same ports; the first entry is used"));
+            content.warnings.push(format!("static service {name:?} is listed again with the same ports; the first entry is used"));
         }
     }
     let services = content.instances.iter().map(|instance| &instance.service);
@@ -358,7 +358,7 @@ impl StaticFileWatcher {
     async fn watch(&mut self, reload_rx: watch::Receiver<u64>) {
         let mut watcher = FileWatcher::new(&[&self.config.path]).with_reload_trigger(reload_rx);
         loop {
-            let Ok(is_reload) = self.follow_names_until_edit(&mut watcher).await else {
+            let Ok(is_reload) = self.watch_dns_until_file_changes(&mut watcher).await else {
                 return;
             };
             if is_reload {
@@ -374,7 +374,7 @@ impl StaticFileWatcher {
                 }
                 Err(error) => {
                     if let StaticError::Read { .. } = error {
-                        watcher.force_next_change();
+                        watcher.mark_changed();
                     }
                     let (problem, count) =
                         (error.to_problem(&self.config.path), self.announced.len());
@@ -388,7 +388,10 @@ impl StaticFileWatcher {
     /// Announces address changes of the file's DNS names, until the file changes or a reload is
     /// requested. Returns whether it was a reload. An error means that the event receiver is
     /// closed.
-    async fn follow_names_until_edit(&mut self, watcher: &mut FileWatcher) -> Result<bool, ()> {
+    async fn watch_dns_until_file_changes(
+        &mut self,
+        watcher: &mut FileWatcher,
+    ) -> Result<bool, ()> {
         let mut edit = std::pin::pin!(watcher.changed());
         loop {
             let (path, problems) = (
@@ -446,15 +449,15 @@ impl StaticFileWatcher {
         }
         self.send(SourceEvent::InitDone).await?;
         let path = self.config.path.display().to_string();
-        let problem = |remark| {
-            Problem::warning("static", remark)
+        let problem = |warning| {
+            Problem::warning("static", warning)
                 .about(&path)
                 .fix(format!("correct {path}"))
         };
-        let problems = content.remarks.into_iter().map(problem).collect();
+        let problems = content.warnings.into_iter().map(problem).collect();
         self.reporter.set_diagnostics(&path, &path, None, problems);
         self.announced = now;
-        self.reporter.mark_following(self.announced.len());
+        self.reporter.mark_working(self.announced.len());
         Ok(())
     }
 
@@ -483,6 +486,6 @@ fn service_warnings(service: &Service) -> Vec<String> {
             port.ip, port.port
         )
     }));
-    let remark = |fault| format!("static service {name:?}: {fault}; proxies ignore it");
-    faults.into_iter().map(remark).collect()
+    let format_warning = |fault| format!("static service {name:?}: {fault}; proxies ignore it");
+    faults.into_iter().map(format_warning).collect()
 }

@@ -19,11 +19,11 @@ use crate::{CallerIndex, Instance, SourceName};
 
 /// Maximum number of diagnostics per subject (a container, pod or file), and maximum number of
 /// subjects with diagnostics. Further diagnostics of a subject are only counted.
-const DIAGNOSTICS_MAX: usize = 32;
+const DIAGNOSTICS_PER_SUBJECT_MAX: usize = 32;
 const DIAGNOSED_SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of containers, pods or files per source whose problems are logged and registered.
 /// The limit leaves room for the problems of other components.
-const REGISTERED_SUBJECTS_MAX: usize = 256;
+const PROBLEM_REPORTERS_PER_SOURCE_MAX: usize = 256;
 /// Maximum number of remembered names of former containers. The catalog keeps the same number of
 /// tombstones per host.
 const FORMER_CONTAINER_NAMES_MAX: usize = 256;
@@ -37,7 +37,7 @@ pub struct DiscoveryStatus {
     pub containers: Arc<CallerIndex>,
     /// The diagnostics of each container, pod or file, by source and by a key that survives a
     /// rename.
-    remarks: BTreeMap<(SourceName, String), Remarked>,
+    diagnostics: BTreeMap<(SourceName, String), SubjectDiagnostics>,
     /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
     /// first.
     names: BTreeMap<String, String>,
@@ -77,7 +77,8 @@ impl SourceStatus {
 
 /// The diagnostics about one container, pod or file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Remarked {
+#[schemars(rename = "Remarked")]
+pub struct SubjectDiagnostics {
     /// Name of the discovery source.
     pub source: String,
     /// Name of the container, pod or file.
@@ -88,8 +89,8 @@ pub struct Remarked {
 
 impl DiscoveryStatus {
     /// Returns the diagnostics of all subjects.
-    pub fn diagnostics(&self) -> Vec<Remarked> {
-        self.remarks.values().cloned().collect()
+    pub fn diagnostics(&self) -> Vec<SubjectDiagnostics> {
+        self.diagnostics.values().cloned().collect()
     }
 
     /// Returns the ID of the last announced container with this name, even if Docker has since
@@ -102,7 +103,7 @@ impl DiscoveryStatus {
 
     /// Returns how many of a source's containers, pods or files have diagnostics.
     pub fn subjects_with_diagnostics(&self, name: SourceName) -> usize {
-        let subjects = self.remarks.keys();
+        let subjects = self.diagnostics.keys();
         subjects.filter(|(source, _)| *source == name).count()
     }
 }
@@ -194,7 +195,7 @@ impl StatusReporter {
     }
 
     /// Marks the source as working. Returns whether it was in the state `listing` before.
-    pub(crate) fn mark_following(&mut self, instances: usize) -> bool {
+    pub(crate) fn mark_working(&mut self, instances: usize) -> bool {
         self.outage.set(None);
         self.update(|status| (status.trouble, status.instances) = (None, instances));
         self.set_state("following") == "listing"
@@ -229,7 +230,7 @@ impl StatusReporter {
 
     /// Reports that an unreachable source's instances were withdrawn. `variable` is the environment
     /// variable that sets how long they are kept.
-    pub(crate) fn mark_expired(&self, instances: usize, variable: &str) {
+    pub(crate) fn report_instances_expired(&self, instances: usize, variable: &str) {
         tracing::warn!(
             source = self.name.as_str(),
             "a source was unreachable for too long: deregistering its {} until it answers ({variable})",
@@ -247,28 +248,30 @@ impl StatusReporter {
         state: Option<String>,
         problems: Vec<Problem>,
     ) {
-        let remarks = Vec::from_iter(
+        let messages = Vec::from_iter(
             state
                 .into_iter()
-                .chain(truncate_list(&problems, DIAGNOSTICS_MAX)),
+                .chain(truncate_list(&problems, DIAGNOSTICS_PER_SUBJECT_MAX)),
         );
         if problems.is_empty() {
             self.subjects.remove(key).unwrap_or_default().set(None);
-        } else if self.subjects.len() < REGISTERED_SUBJECTS_MAX || self.subjects.contains_key(key) {
+        } else if self.subjects.len() < PROBLEM_REPORTERS_PER_SOURCE_MAX
+            || self.subjects.contains_key(key)
+        {
             let reporter = self.subjects.entry(key.to_owned()).or_default();
-            reporter.set(problems.into_iter().take(DIAGNOSTICS_MAX));
+            reporter.set(problems.into_iter().take(DIAGNOSTICS_PER_SUBJECT_MAX));
         }
         let (source, subject) = (self.name.as_str().to_owned(), subject.to_owned());
         let key = (self.name, key.to_owned());
         self.sources_tx.send_modify(|sources| {
-            sources.remarks.remove(&key);
-            if !remarks.is_empty() && sources.remarks.len() < DIAGNOSED_SUBJECTS_MAX {
-                let remarked = Remarked {
+            sources.diagnostics.remove(&key);
+            if !messages.is_empty() && sources.diagnostics.len() < DIAGNOSED_SUBJECTS_MAX {
+                let remarked = SubjectDiagnostics {
                     source,
                     subject,
-                    remarks,
+                    remarks: messages,
                 };
-                sources.remarks.insert(key, remarked);
+                sources.diagnostics.insert(key, remarked);
             }
         });
     }
@@ -278,7 +281,7 @@ impl StatusReporter {
         self.subjects.retain(|key, _| exists(key));
         self.sources_tx.send_modify(|sources| {
             sources
-                .remarks
+                .diagnostics
                 .retain(|(source, key), _| *source != self.name || exists(key));
         });
     }
@@ -308,9 +311,12 @@ mod tests {
         let (mut reporter, sources_rx) = reporter();
         let problem = |number: usize| Problem::warning("docker", number.to_string());
         reporter.set_diagnostics("ab", "web", None, (0..40).map(problem).collect());
-        let remarks = sources_rx.borrow().diagnostics();
-        assert_eq!(remarks[0].remarks.len(), DIAGNOSTICS_MAX + 1);
-        assert_eq!(remarks[0].remarks[DIAGNOSTICS_MAX], "and 8 more");
+        let messages = sources_rx.borrow().diagnostics();
+        assert_eq!(messages[0].remarks.len(), DIAGNOSTICS_PER_SUBJECT_MAX + 1);
+        assert_eq!(
+            messages[0].remarks[DIAGNOSTICS_PER_SUBJECT_MAX],
+            "and 8 more"
+        );
 
         reporter.set_diagnostics("ab", "shop", Some("stopping".into()), vec![problem(1)]);
         let [remarked] = &sources_rx.borrow().diagnostics()[..] else {
@@ -320,10 +326,10 @@ mod tests {
         assert_eq!(remarked.remarks, ["stopping", "1"]);
         assert_eq!(reporter.subjects["ab"].problems(), [problem(1)]);
 
-        for number in 0..2 * REGISTERED_SUBJECTS_MAX {
+        for number in 0..2 * PROBLEM_REPORTERS_PER_SOURCE_MAX {
             reporter.set_diagnostics(&number.to_string(), "web", None, vec![problem(number)]);
         }
-        assert_eq!(reporter.subjects.len(), REGISTERED_SUBJECTS_MAX);
+        assert_eq!(reporter.subjects.len(), PROBLEM_REPORTERS_PER_SOURCE_MAX);
         reporter.retain_diagnostics(|key| key == "ab");
         assert_eq!(
             sources_rx
@@ -347,9 +353,9 @@ mod tests {
         assert_eq!(status().trouble.unwrap(), "down: reset");
         let cause = format!("reset; its 2 known instances will stay until {until}");
         assert_eq!(reporter.outage.problems(), [outage(&cause)]);
-        reporter.mark_expired(2, "SIDECAR_DOCKER_HOLD");
+        reporter.report_instances_expired(2, "SIDECAR_DOCKER_HOLD");
         assert_eq!((status().instances, status().held_until), (0, None));
-        reporter.mark_following(3);
+        reporter.mark_working(3);
         assert_eq!((&*status().state, status().instances), ("following", 3));
         assert_eq!(
             (status().trouble, reporter.outage.problems()),

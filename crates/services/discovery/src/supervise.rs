@@ -25,7 +25,7 @@ const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Docker daemon appears.
 const DOCKER_STARTUP_GRACE: Duration = Duration::from_secs(300);
 /// Interval at which absent sources are looked for again.
-const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
+const SOURCE_DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Detects the available sources: a Docker daemon that responds or is about to start, and a static
 /// file that exists.
@@ -49,8 +49,8 @@ async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bo
     }
     // A timeout counts as present: at boot, systemd holds the socket and only starts Docker once
     // this agent is routing.
-    let answer = docker::ping_engine(endpoint, resolver, LOCAL_DOCKER_PING_TIMEOUT).await;
-    matches!(answer, Ok(_) | Err(EngineError::Timeout(_)))
+    let result = docker::ping_engine(endpoint, resolver, LOCAL_DOCKER_PING_TIMEOUT).await;
+    matches!(result, Ok(_) | Err(EngineError::Timeout(_)))
 }
 
 /// Runs the discovery `sources` until `shutdown`. If `automatic` is set, also starts sources that
@@ -133,7 +133,7 @@ impl Supervisor {
             }
             tokio::select! {
                 () = self.shutdown.cancelled() => return,
-                () = tokio::time::sleep(DETECTION_INTERVAL) => {}
+                () = tokio::time::sleep(SOURCE_DETECTION_INTERVAL) => {}
                 Ok(()) = reload_rx.changed() => {}
             }
         }

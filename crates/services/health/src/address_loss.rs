@@ -3,7 +3,7 @@
 //! other hosts would hear of them just when this host is back, and would needlessly send their
 //! waiting clients to a backup instance.
 
-use catalog::SILENCE_GRACE;
+use catalog::SILENT_HOST_GRACE_PERIOD;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl OwnAddressState {
             return false;
         }
         *self = Self::MissingSince(since);
-        has_failed && now < since + SILENCE_GRACE
+        has_failed && now < since + SILENT_HOST_GRACE_PERIOD
     }
 }
 
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn failure_counts_unless_the_address_has_just_gone() {
         let (mut address, now) = (OwnAddressState::new(true), Instant::now());
-        let later = now + SILENCE_GRACE;
+        let later = now + SILENT_HOST_GRACE_PERIOD;
         assert!(!address.should_ignore_failure(true, || true, now));
         assert!(address.should_ignore_failure(true, || false, now));
         assert!(!address.should_ignore_failure(true, || false, later));

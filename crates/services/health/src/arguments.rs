@@ -5,12 +5,12 @@
 use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 
 use catalog::{Port, Protocol, Service};
-use gotemplate::{Functions, Parameter, Template, Value};
+use gotemplate::{Functions, ParameterType, Template, Value};
 
 use catalog::template_context::{TemplateInstance, instance_port_value};
 
 /// Maximum number of recorded `tcp`/`udp` calls that matched no port.
-const UNMATCHED_CALLS_MAX: usize = 4;
+const UNMATCHED_PORT_CALLS_MAX: usize = 4;
 
 /// Why a template in health check arguments could not be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -108,7 +108,7 @@ fn execute_template<'a>(
             if let (None, Some(number)) = (matched, number) {
                 let call = TemplatePortCall { protocol, number };
                 let mut missing = missing.borrow_mut();
-                if missing.len() < UNMATCHED_CALLS_MAX && !missing.contains(&call) {
+                if missing.len() < UNMATCHED_PORT_CALLS_MAX && !missing.contains(&call) {
                     missing.push(call);
                 }
             }
@@ -121,8 +121,8 @@ fn execute_template<'a>(
     let functions = Functions::new()
         .with("host", &[], |_| Ok(host.into()))
         .with("container", &[], |_| Ok(container.into()))
-        .with("tcp", &[Parameter::Int64], port(Protocol::Tcp))
-        .with("udp", &[Parameter::Int64], port(Protocol::Udp));
+        .with("tcp", &[ParameterType::Int64], port(Protocol::Tcp))
+        .with("udp", &[ParameterType::Int64], port(Protocol::Udp));
     let template = Template::parse("check", source, &functions.names())?;
     let text = template.execute(&Value::object(TemplateInstance::new(service)), &functions)?;
     drop(functions);
@@ -162,7 +162,7 @@ mod tests {
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
             status: Status::Alive,
         }
     }
@@ -292,6 +292,6 @@ mod tests {
         assert_eq!(calls, ["{{ tcp 80 }}", "{{ udp 10100 }}"]);
         let many: String = (1..100).map(|n| format!("{{{{ tcp {n} }}}}")).collect();
         let evaluated = evaluate_template(&many, &record(), "::1".parse().unwrap()).unwrap();
-        assert_eq!(evaluated.missing.len(), UNMATCHED_CALLS_MAX);
+        assert_eq!(evaluated.missing.len(), UNMATCHED_PORT_CALLS_MAX);
     }
 }

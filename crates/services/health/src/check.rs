@@ -90,8 +90,8 @@ impl CheckPlan {
 
     /// Returns the known explanation for a failure. `has_answered` is whether the server responded.
     pub(super) fn failure_cause(&self, has_answered: bool) -> Option<&Diagnostic> {
-        let doubt = self.possible_cause.as_ref().filter(|_| !has_answered);
-        self.cause.as_ref().or(doubt)
+        let possible_cause = self.possible_cause.as_ref().filter(|_| !has_answered);
+        self.cause.as_ref().or(possible_cause)
     }
 
     /// Returns the container's crash, if the plan stands for a crashed container.
@@ -361,8 +361,8 @@ pub fn check_diagnostics(
 ) -> Vec<Diagnostic> {
     let defaults = CheckDefaults::new(advertise_ip, bind_ip, "", Duration::ZERO, Duration::ZERO);
     let plan = build_plan(instance, &defaults);
-    let remarks = plan.default_notice.into_iter().chain(plan.notices);
-    remarks.chain(plan.possible_cause).collect()
+    let diagnostics = plan.default_notice.into_iter().chain(plan.notices);
+    diagnostics.chain(plan.possible_cause).collect()
 }
 
 /// Makes the check plan of an instance.
@@ -476,8 +476,8 @@ impl CheckPlan {
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let authority = port::default_authority(instance, defaults.advertise_ip);
-        if instance.service.traits.is_in_project() {
-            if let Some(check) = kinds::any_tcp_check(instance) {
+        if instance.service.tags.is_in_project() {
+            if let Some(check) = kinds::any_open_port_check(instance) {
                 (self.kind, self.check) = (CheckKind::Tcp, check);
             }
         } else if let Some(authority) =
@@ -499,12 +499,12 @@ impl CheckPlan {
                 fallback,
                 is_unlabelled: instance.is_unlabelled,
             });
-            if port::is_known_not_http(instance) {
+            if port::has_known_non_http_port(instance) {
                 self.fall_back_to_tcp();
             }
         }
         if self.kind == CheckKind::AlwaysSuccessful && instance.guidance.is_unreachable {
-            self.check_remaining_ports(instance, defaults);
+            self.set_check_for_reachable_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_notice(), &instance.check);
         // Few servers respond on the default check's URL path, so suggest a TCP check instead.
@@ -523,7 +523,7 @@ impl CheckPlan {
     /// Sets a TCP check for an instance whose unreachable ports were dropped from its record.
     /// Otherwise the instance would be mistaken for a worker without ports, and count as healthy.
     /// The check is left unchanged if the instance still serves over UDP.
-    fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+    fn set_check_for_reachable_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
             _ if instance.service.port_list().is_empty() => Check::for_unreachable_ports(),
             Ok(check) if !port::are_public_ports_all_udp(instance) => check,
@@ -556,10 +556,10 @@ impl CheckPlan {
             self.check = Check::for_unreachable_ports();
             return;
         }
-        self.check = check.unwrap_or_else(|remark| {
-            let reason = remark.text.clone();
-            let notice = with_prefix("the health check can never succeed:", remark);
-            let notice = with_fallback_fix(notice, self.kind, instance, defaults);
+        self.check = check.unwrap_or_else(|diagnostic| {
+            let reason = diagnostic.text.clone();
+            let notice = with_prefix("the health check can never succeed:", diagnostic);
+            let notice = with_default_suggested_fix(notice, self.kind, instance, defaults);
             self.notices.push(notice);
             Check::Unusable { reason }
         });
@@ -573,11 +573,11 @@ impl CheckPlan {
             return;
         }
         match target::diagnose_wrong_target(self.kind, instance, defaults) {
-            Some(WrongTarget::Certain(remark)) => {
-                self.cause.get_or_insert_with(|| remark.clone());
-                self.notices.push(remark);
+            Some(WrongTarget::Certain(diagnostic)) => {
+                self.cause.get_or_insert_with(|| diagnostic.clone());
+                self.notices.push(diagnostic);
             }
-            Some(WrongTarget::Possible(remark)) => self.possible_cause = Some(remark),
+            Some(WrongTarget::Possible(diagnostic)) => self.possible_cause = Some(diagnostic),
             None => {}
         }
     }
@@ -594,7 +594,7 @@ impl CheckPlan {
                 Ok(evaluated) => evaluated,
                 Err(error) => {
                     let notice = template_error_notice(args, &error);
-                    notices.push(with_fallback_fix(notice, kind, instance, defaults));
+                    notices.push(with_default_suggested_fix(notice, kind, instance, defaults));
                     let (text, missing) = (args.to_owned(), Vec::new());
                     if kind == CheckKind::HttpGet {
                         let headers = kinds::parse_headers(instance, notices);
@@ -618,26 +618,27 @@ impl CheckPlan {
             _ => kinds::http_get_check(text, kinds::parse_headers(instance, notices)),
         };
         let check = check.map_err(|reason| match missing.next() {
-            Some(remark) => with_prefix(&format!("{reason};"), remark),
+            Some(diagnostic) => with_prefix(&format!("{reason};"), diagnostic),
             None => Diagnostic::new(reason),
         });
-        notices.extend(
-            missing.map(|remark| {
-                with_prefix("the health check arguments name no ServicePort:", remark)
-            }),
-        );
+        notices.extend(missing.map(|diagnostic| {
+            with_prefix(
+                "the health check arguments name no ServicePort:",
+                diagnostic,
+            )
+        }));
         check
     }
 }
 
-fn with_prefix(start: &str, mut remark: Diagnostic) -> Diagnostic {
-    remark.text = format!("{start} {remark}");
-    remark
+fn with_prefix(start: &str, mut diagnostic: Diagnostic) -> Diagnostic {
+    diagnostic.text = format!("{start} {diagnostic}");
+    diagnostic
 }
 
 /// If a notice has no suggested fix, adds labels for a working check: an HTTP request to the port
 /// that clients use, or else a TCP connection to it.
-fn with_fallback_fix(
+fn with_default_suggested_fix(
     notice: Diagnostic,
     kind: CheckKind,
     instance: &Instance,
@@ -699,7 +700,7 @@ fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Dia
 
 /// Returns a notice if a check's command uses shell syntax, since it runs without a shell.
 fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
-    let syntax = shell_words::find_shell_syntax(text)?;
+    let syntax = shell_words::find_shell_only_word(text)?;
     let line = |args: &str| format!("sh -c {}", shell_words::quote(args));
     let notice = Diagnostic::new(format!(
         "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",

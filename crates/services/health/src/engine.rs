@@ -23,7 +23,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::evidence::build_evidence;
+use self::evidence::build_check_result_report;
 use self::task::{CheckOutcome, TaskReport};
 use super::{
     HealthConfig, LocalUpdate,
@@ -35,7 +35,7 @@ use super::{
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
-use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
+use crate::status::{CheckResultReport, CheckStatus, FlapDampingStatus, whole_millis};
 use discovery::{
     Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints, rfc3339_from_now,
 };
@@ -76,7 +76,7 @@ struct MonitoredInstance {
     /// The task that diagnoses `fault`. It runs until a check has connected.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
-    last: Option<CheckEvidence>,
+    last: Option<CheckResultReport>,
     findings: CheckFindings,
     /// The task that runs the check. Dropping the handle aborts the task and everything that it has
     /// started. `None` while there is nothing to check.
@@ -151,7 +151,7 @@ impl<P: Probe> HealthChecker<P> {
         let defaults = check_defaults(&config);
         let (examined_tx, examined_rx) = mpsc::channel(OUTCOME_QUEUE_CAPACITY);
         Self {
-            address: OwnAddressState::new(bind_address::is_present(defaults.advertise_ip)),
+            address: OwnAddressState::new(bind_address::host_has_address(defaults.advertise_ip)),
             nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
@@ -200,7 +200,7 @@ impl<P: Probe> HealthChecker<P> {
                     has_withdrawn = true;
                     self.monitor_all()
                 }
-                () = sleep_until_some(release) => self.release_damped(Instant::now()),
+                () = sleep_until_some(release) => self.end_expired_flap_damping(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
@@ -337,7 +337,7 @@ impl<P: Probe> HealthChecker<P> {
         }
         // A check with a constant result only runs once, so its failure must never be ignored.
         let has_failed = outcome.result.is_err() && !monitored.plan.check.has_constant_result();
-        let is_present = || bind_address::is_present(self.defaults.advertise_ip);
+        let is_present = || bind_address::host_has_address(self.defaults.advertise_ip);
         if self
             .address
             .should_ignore_failure(has_failed, is_present, now)
@@ -351,9 +351,10 @@ impl<P: Probe> HealthChecker<P> {
         }
         let was_damped = monitored.state.damped_until().is_some();
         let healthy = outcome.result.is_ok();
-        let is_news = monitored
-            .state
-            .record_result(healthy, &monitored.plan.policy, now);
+        let has_status_changed =
+            monitored
+                .state
+                .record_result(healthy, &monitored.plan.policy, now);
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
@@ -363,12 +364,12 @@ impl<P: Probe> HealthChecker<P> {
                 is_failing.then_some(&monitored.service),
             );
         }
-        let evidence = build_evidence(&outcome, &monitored.plan, now);
+        let evidence = build_check_result_report(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
         // Tell the catalog writer about damping even if the status is unchanged: a damped instance
         // serves if its service has no other.
-        let has_changed = is_news || is_damped != was_damped;
+        let has_changed = has_status_changed || is_damped != was_damped;
         let is_alive = monitored.state.status == Status::Alive;
         let has_start_ended = monitored
             .starting_until
@@ -421,7 +422,7 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     /// Makes healthy instances alive again once their flap damping has expired.
-    fn release_damped(&mut self, now: Instant) -> Vec<LocalUpdate> {
+    fn end_expired_flap_damping(&mut self, now: Instant) -> Vec<LocalUpdate> {
         let mut updates = Vec::new();
         for (id, _) in self.damped_until.extract_if(.., |_, until| *until <= now) {
             let Some(monitored) = self.monitored.get_mut(&id) else {
@@ -525,14 +526,14 @@ impl MonitoredInstance {
             ..self.service.clone()
         };
         service
-            .traits
-            .set_refusing_ports(self.refusing_ports.as_deref().unwrap_or_default());
+            .tags
+            .set_non_listening_ports(self.refusing_ports.as_deref().unwrap_or_default());
         // An instance whose Docker health check is not passing may still get traffic as a fallback,
         // but only if it is not leaving and its ports have been tested.
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {
-            service.traits.clear_fallback();
+            service.tags.clear_fallback();
         }
         LocalUpdate::Present {
             service,
@@ -552,7 +553,7 @@ impl MonitoredInstance {
             Err(failure) => CheckFindings {
                 notice: self.findings.notice.clone(),
                 endpoint: failure.failed_endpoint(),
-                has_answered: failure.has_responded(),
+                has_answered: failure.got_server_response(),
             },
         };
         let has_changed = findings != self.findings;
@@ -586,9 +587,9 @@ impl MonitoredInstance {
         }
     }
 
-    fn damping_status(&self, now: Instant) -> Option<Damped> {
+    fn damping_status(&self, now: Instant) -> Option<FlapDampingStatus> {
         let left = self.state.damped_until()?.saturating_duration_since(now);
-        Some(Damped {
+        Some(FlapDampingStatus {
             rule: DAMPING_RULE_TEXT.to_owned(),
             until: rfc3339_from_now(left),
         })

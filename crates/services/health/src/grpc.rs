@@ -26,7 +26,7 @@ const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the headers or trailers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// Maximum length of an error message that is kept, in characters.
-const MESSAGE_CHARS_MAX: usize = 256;
+const ERROR_MESSAGE_CHARS_MAX: usize = 256;
 
 /// Reason why a server does not count as serving.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub(super) enum GrpcError {
     Dial(#[from] DialError),
     /// The response is not valid HTTP/2 or not gRPC.
     #[error("no gRPC response: {reason}")]
-    Answer {
+    InvalidResponse {
         /// Why the response is invalid.
         reason: String,
     },
@@ -85,7 +85,7 @@ async fn call_health_check(
     target: &GrpcTarget,
     deadline: Deadline,
 ) -> Result<(), GrpcError> {
-    let broken = |error: hyper::Error| GrpcError::Answer {
+    let broken = |error: hyper::Error| GrpcError::InvalidResponse {
         reason: format_error_chain(&error),
     };
     let handshake = http2::Builder::new(TokioExecutor::new())
@@ -108,14 +108,14 @@ async fn call_health_check(
         .map_err(broken)?;
     if response.status() != StatusCode::OK {
         let reason = format!("HTTP status {}", response.status().as_u16());
-        return Err(GrpcError::Answer { reason });
+        return Err(GrpcError::InvalidResponse { reason });
     }
     // A call that fails at once has its status in the headers.
     parse_grpc_status(response.headers()).unwrap_or(Ok(()))?;
     let kind = response.headers().get(CONTENT_TYPE);
     if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         let reason = format!("its content type is {kind:?}, not application/grpc");
-        return Err(GrpcError::Answer { reason });
+        return Err(GrpcError::InvalidResponse { reason });
     }
     let (message, trailers) = deadline
         .within(waiting, read_response(response.into_body()))
@@ -124,7 +124,7 @@ async fn call_health_check(
         Some(status) => status?,
         None => {
             let reason = "it ended without a gRPC status".to_owned();
-            return Err(GrpcError::Answer { reason });
+            return Err(GrpcError::InvalidResponse { reason });
         }
     }
     match serving_status(&message)? {
@@ -144,7 +144,7 @@ fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError>
         .header(TE, "trailers")
         .header(USER_AGENT, USER_AGENT_VALUE)
         .body(Full::new(encode_request(&target.service)))
-        .map_err(|error| GrpcError::Answer {
+        .map_err(|error| GrpcError::InvalidResponse {
             reason: error.to_string(),
         })
 }
@@ -174,7 +174,7 @@ fn put_varint(to: &mut BytesMut, mut number: usize) {
 
 /// Reads the whole response, up to a limit, and its trailers.
 async fn read_response(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcError> {
-    let broken = |reason: String| GrpcError::Answer { reason };
+    let broken = |reason: String| GrpcError::InvalidResponse { reason };
     let (mut message, mut trailers) = (BytesMut::new(), HeaderMap::new());
     while let Some(frame) = body.frame().await {
         match frame
@@ -219,13 +219,13 @@ fn parse_grpc_status(headers: &HeaderMap) -> Option<Result<(), GrpcError>> {
     };
     Some(Err(GrpcError::Status {
         name: name.to_owned(),
-        message: message.chars().take(MESSAGE_CHARS_MAX).collect(),
+        message: message.chars().take(ERROR_MESSAGE_CHARS_MAX).collect(),
     }))
 }
 
 /// Decodes `HealthCheckResponse { ServingStatus status = 1 }` from one message.
 fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
-    let broken = |reason: &str| GrpcError::Answer {
+    let broken = |reason: &str| GrpcError::InvalidResponse {
         reason: reason.to_owned(),
     };
     let (head, message) = framed

@@ -43,7 +43,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::probe::Prober;
-pub use self::status::{CheckEvidence, CheckStatus, CheckStatuses, CheckTotals, Damped};
+pub use self::status::{
+    CheckResultReport, CheckStatus, CheckStatuses, CheckTotals, FlapDampingStatus,
+};
 pub use self::{check::check_diagnostics, engine::preview_check_status};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
 use net::connector::Dialer;
@@ -159,7 +161,7 @@ mod tests {
             proxy_mode: "http".to_owned(),
             weight: None,
             locality: None,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
             status: Status::Unknown,
         }
     }

@@ -23,8 +23,8 @@ use sys::backoff::Backoff;
 
 /// Initial and maximum backoff between examinations. Each one makes the kernel scan all its
 /// connections.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(15);
+const SOCKET_SCAN_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const SOCKET_SCAN_BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of a container's ports that are examined. Also limits how many of its other
@@ -89,7 +89,7 @@ impl ExaminedContainer {
     /// Finds the listening fault of a project's container, from the `listeners` that discovery has
     /// observed. A declared port may legitimately be unused, so the only fault is that the
     /// container listens on nothing but loopback addresses.
-    pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
+    pub(super) fn find_loopback_only_fault(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
         if listeners
             .iter()
             .any(|listener| !listener.ip().to_canonical().is_loopback())
@@ -111,7 +111,7 @@ impl ExaminedContainer {
         generation: u64,
         examined_tx: mpsc::Sender<ListenDiagnosis>,
     ) {
-        let mut pauses = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut pauses = Backoff::new(SOCKET_SCAN_BACKOFF_MIN, SOCKET_SCAN_BACKOFF_MAX);
         let mut process = None;
         loop {
             sleep(pauses.next_delay()).await;
@@ -199,7 +199,7 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortList
         };
         return PortListenState::Faulty(ListenFault {
             cause: format!("its program listens on {listener}, {effect}"),
-            remedy: listen_on_all_remedy(endpoint),
+            remedy: listen_on_all_addresses_remedy(endpoint),
             is_certain: true,
         });
     }
@@ -228,12 +228,12 @@ fn guessed_fault(endpoint: SocketAddr) -> ListenFault {
     ListenFault {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),
-        remedy: listen_on_all_remedy(endpoint),
+        remedy: listen_on_all_addresses_remedy(endpoint),
         is_certain: false,
     }
 }
 
-fn listen_on_all_remedy(endpoint: SocketAddr) -> String {
+fn listen_on_all_addresses_remedy(endpoint: SocketAddr) -> String {
     let all = if endpoint.is_ipv4() {
         "0.0.0.0"
     } else {

@@ -43,7 +43,7 @@ impl NamedPortTests {
             pending: addresses.take(TESTED_PORTS_MAX).collect(),
             // An instance outside a project has no ports to test. Start with an empty result, so
             // that no change is ever reported.
-            refusing: (!service.traits.is_in_project()).then(Vec::new),
+            refusing: (!service.tags.is_in_project()).then(Vec::new),
         }
     }
 

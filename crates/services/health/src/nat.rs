@@ -23,7 +23,7 @@ use catalog::{LocalHost, Protocol, Service};
 use discovery::{Instance, listener_url};
 use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_address,
-    interfaces::source_towards,
+    interfaces::source_address_for,
 };
 use sys::{backoff::Backoff, process::descriptors::is_resource_exhaustion};
 use tokio::{
@@ -42,7 +42,7 @@ const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Backoff between the tests of a port. The first delays are short, since a newly started server
 /// will probably listen soon.
-const TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
+const PORT_TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 /// The protocol and number of a port on the advertised address.
 type PortKey = (Protocol, u16);
@@ -112,12 +112,12 @@ struct PortTest {
 
 impl NatPorts {
     pub(super) fn new(advertised: IpAddr, host_tx: watch::Sender<LocalHost>) -> Self {
-        let (ways_tx, ways_rx) = watch::channel(BTreeMap::new());
+        let (paths_tx, paths_rx) = watch::channel(BTreeMap::new());
         Self {
-            public: Some(advertised).filter(|ip| !bind_address::is_present(*ip)),
+            public: Some(advertised).filter(|ip| !bind_address::host_has_address(*ip)),
             host_tx,
-            paths_tx: ways_tx,
-            paths_rx: ways_rx,
+            paths_tx,
+            paths_rx,
             tests: BTreeMap::new(),
         }
     }
@@ -133,8 +133,8 @@ impl NatPorts {
         self.release_instance(&instance.service.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
-                self.paths_tx.send_if_modified(|ways| {
-                    ways.insert(port, NatPath::Untested);
+                self.paths_tx.send_if_modified(|paths| {
+                    paths.insert(port, NatPath::Untested);
                     false
                 });
                 let network = instance.own_network.as_ref();
@@ -163,8 +163,8 @@ impl NatPorts {
             }
         }
         for (port, _) in self.tests.extract_if(.., |_, test| test.users.is_empty()) {
-            self.paths_tx.send_modify(|ways| {
-                ways.remove(&port);
+            self.paths_tx.send_modify(|paths| {
+                paths.remove(&port);
             });
         }
     }
@@ -178,8 +178,9 @@ impl NatPorts {
 
     /// Waits until every port has been tested, and publishes the results for routing.
     pub(super) async fn wait_until_tested(&self) {
-        let is_settled =
-            |ways: &BTreeMap<PortKey, NatPath>| ways.values().all(|way| *way != NatPath::Untested);
+        let is_settled = |paths: &BTreeMap<PortKey, NatPath>| {
+            paths.values().all(|path| *path != NatPath::Untested)
+        };
         let _ = self.paths_tx.subscribe().wait_for(is_settled).await;
         self.publish();
     }
@@ -282,56 +283,56 @@ struct PortTester {
 }
 
 impl PortTester {
-    async fn run(self, ways_tx: watch::Sender<BTreeMap<PortKey, NatPath>>) {
-        let (mut way, mut pauses) = (NatPath::Untested, TEST_BACKOFF);
+    async fn run(self, paths_tx: watch::Sender<BTreeMap<PortKey, NatPath>>) {
+        let (mut path, mut backoff) = (NatPath::Untested, PORT_TEST_BACKOFF);
         let port = (self.protocol, self.public.port());
-        while way != NatPath::Forwarded {
-            let next = self.test_path(way).await;
-            if next != way {
-                self.log_path_change(way, next);
-                way = next;
-                pauses.reset();
-                ways_tx.send_modify(|ways| {
-                    ways.entry(port).and_modify(|known| *known = next);
+        while path != NatPath::Forwarded {
+            let next = self.test_path(path).await;
+            if next != path {
+                self.log_path_change(path, next);
+                path = next;
+                backoff.reset();
+                paths_tx.send_modify(|paths| {
+                    paths.entry(port).and_modify(|known| *known = next);
                 });
             }
-            sleep(pauses.next_delay()).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 
-    async fn test_path(&self, way: NatPath) -> NatPath {
-        if !matches!(way, NatPath::Local(_)) && self.find_listening_ip().await.is_none() {
-            return way.after_test(self.protocol, None, ConnectOutcome::None);
+    async fn test_path(&self, path: NatPath) -> NatPath {
+        if !matches!(path, NatPath::Local(_)) && self.find_listening_ip().await.is_none() {
+            return path.after_test(self.protocol, None, ConnectOutcome::None);
         }
-        let limit = match way {
+        let limit = match path {
             NatPath::Untested | NatPath::Unlistened => FIRST_CONNECT_TIMEOUT,
             _ => CONNECT_TIMEOUT,
         };
-        let reply = match timeout(limit, self.connect_to_advertised(way)).await {
+        let reply = match timeout(limit, self.connect_to_advertised(path)).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(error)) if is_resource_exhaustion(&error) && way != NatPath::Untested => {
-                return way;
+            Ok(Err(error)) if is_resource_exhaustion(&error) && path != NatPath::Untested => {
+                return path;
             }
             Ok(Err(_)) | Err(_) => ConnectOutcome::None,
         };
         // Look for the listener again: the server may have exited, which would explain a missing
         // reply.
-        way.after_test(self.protocol, self.find_listening_ip().await, reply)
+        path.after_test(self.protocol, self.find_listening_ip().await, reply)
     }
 
     /// Returns this host's address on the interface towards the router, if a process listens on the
     /// port there.
     async fn find_listening_ip(&self) -> Option<IpAddr> {
-        let ip = source_towards(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
+        let ip = source_address_for(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
         let listens = hairpin::is_listening(self.protocol, SocketAddr::new(ip, self.public.port()));
         (timeout(FIRST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn connect_to_advertised(&self, way: NatPath) -> std::io::Result<ConnectOutcome> {
+    async fn connect_to_advertised(&self, path: NatPath) -> std::io::Result<ConnectOutcome> {
         // Detecting a hairpin (a connection that the router sends back to this host) makes the
         // kernel scan all its connections. Once a hairpin is known, only test that the port
         // responds.
-        if way == NatPath::Hairpin {
+        if path == NatPath::Hairpin {
             return half_open::probe(self.public)
                 .await
                 .map(|()| ConnectOutcome::FromHere);
@@ -406,13 +407,13 @@ mod tests {
         let public = [10, 0, 0, 1].into();
         let mut nat = NatPorts::new(public, watch::Sender::default());
         nat.public = Some(public);
-        let ways = [
+        let paths = [
             (32768, NatPath::Local(LOCAL)),
             (81, NatPath::Hairpin),
             (82, NatPath::Untested),
         ];
-        let ways = ways.map(|(port, way)| ((Protocol::Tcp, port), way));
-        nat.paths_tx.send_replace(ways.into());
+        let paths = paths.map(|(port, path)| ((Protocol::Tcp, port), path));
+        nat.paths_tx.send_replace(paths.into());
         let defaults = CheckDefaults::new(
             public,
             [192, 168, 168, 168].into(),

@@ -22,7 +22,7 @@ const TIMEOUT_RANGE: RangeInclusive<Duration> =
 const RISE_FALL_RANGE: RangeInclusive<u32> = 1..=100;
 
 /// Maximum length of an invalid value in a message, in characters.
-const VALUE_CHARS_MAX: usize = 64;
+const SHOWN_VALUE_CHARS_MAX: usize = 64;
 
 /// Policy for the checks of one instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,14 +94,14 @@ fn parse_setting<T>(
         .map(str::trim)
         .filter(|text| !text.is_empty())?;
     parse(text).or_else(|| {
-        let value: String = text.chars().take(VALUE_CHARS_MAX).collect();
-        let remark = Diagnostic::new(format!(
+        let value: String = text.chars().take(SHOWN_VALUE_CHARS_MAX).collect();
+        let diagnostic = Diagnostic::new(format!(
             "{description} ({label}) {value:?} is not {expected}"
         ));
         let seconds = format!("{text}s");
         bad.push(match parse(&seconds) {
-            Some(_) => remark.set_label(label, seconds),
-            None => remark.remove_label(label),
+            Some(_) => diagnostic.set_label(label, seconds),
+            None => diagnostic.remove_label(label),
         });
         None
     })

@@ -142,7 +142,7 @@ impl ProbeFailure {
     }
 
     /// Whether an HTTP check reached a server that responded, even if not with valid HTTP.
-    pub(super) fn has_responded(&self) -> bool {
+    pub(super) fn got_server_response(&self) -> bool {
         matches!(
             self,
             Self::Status { .. }
@@ -309,7 +309,7 @@ impl Prober {
         // Drop the body if headers were sent: they may be credentials, which a server could echo in
         // part or in another form.
         let body = match headers.is_empty() {
-            true => String::from_utf8_lossy(&response.body_start)
+            true => String::from_utf8_lossy(&response.body_preview)
                 .trim()
                 .to_owned(),
             false => String::new(),

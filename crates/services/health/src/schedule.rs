@@ -54,9 +54,9 @@ impl Schedule {
         ended: Instant,
         healthy: bool,
     ) -> Instant {
-        let pause = self.retry.as_mut().map(Backoff::next_delay);
-        if let Some(pause) = pause.filter(|pause| !healthy && *pause < self.interval) {
-            return ended + pause;
+        let delay = self.retry.as_mut().map(Backoff::next_delay);
+        if let Some(delay) = delay.filter(|delay| !healthy && *delay < self.interval) {
+            return ended + delay;
         }
         self.retry = None;
         let wait = self.first_wait.take().unwrap_or(self.interval);

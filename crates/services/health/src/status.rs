@@ -45,14 +45,15 @@ pub struct CheckStatus {
     /// Number of equal results in a row, the last one included.
     pub in_a_row: u64,
     /// The last result; `None` before the first.
-    pub last: Option<CheckEvidence>,
+    pub last: Option<CheckResultReport>,
     /// Set while flap damping delays the instance's return to `Alive`.
-    pub damped: Option<Damped>,
+    pub damped: Option<FlapDampingStatus>,
 }
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct CheckEvidence {
+#[schemars(rename = "CheckEvidence")]
+pub struct CheckResultReport {
     /// Whether the instance passed the check.
     pub healthy: bool,
     /// End of the check, RFC 3339.
@@ -96,7 +97,8 @@ pub struct CheckTotals {
 
 /// Flap damping that delays a change of the status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Damped {
+#[schemars(rename = "Damped")]
+pub struct FlapDampingStatus {
     /// The flap damping rule, in words.
     pub rule: String,
     /// When the damping ends unless the instance fails again, in RFC 3339 format.
@@ -129,7 +131,7 @@ pub(crate) fn whole_millis(duration: Duration) -> u64 {
 
 impl CheckStatuses {
     /// Records a result; it is dropped if the instance is gone.
-    pub(crate) fn record_result(&mut self, id: &str, evidence: CheckEvidence, in_a_row: u64) {
+    pub(crate) fn record_result(&mut self, id: &str, evidence: CheckResultReport, in_a_row: u64) {
         let Some(check) = self.by_instance.get_mut(id) else {
             return;
         };
@@ -145,7 +147,12 @@ impl CheckStatuses {
     }
 
     /// Records the status that follows from the results.
-    pub(crate) fn set_status(&mut self, id: &str, status: Status, damped: Option<Damped>) {
+    pub(crate) fn set_status(
+        &mut self,
+        id: &str,
+        status: Status,
+        damped: Option<FlapDampingStatus>,
+    ) {
         if let Some(check) = self.by_instance.get_mut(id) {
             check.status = status;
             check.damped = damped;
@@ -183,8 +190,8 @@ mod tests {
         }
     }
 
-    fn evidence(healthy: bool) -> CheckEvidence {
-        CheckEvidence {
+    fn evidence(healthy: bool) -> CheckResultReport {
+        CheckResultReport {
             healthy,
             at: "2026-02-03T09:16:02Z".to_owned(),
             ended: Instant::now(),

@@ -39,16 +39,16 @@ impl Balancing {
     ) -> Option<Self> {
         let sticky = instances
             .clone()
-            .filter(|instance| instance.traits.sticky().is_some());
+            .filter(|instance| instance.tags.sticky().is_some());
         let sticky = sticky
             .min_by_key(|instance| age_rank(instance))
-            .and_then(|instance| instance.traits.sticky());
+            .and_then(|instance| instance.tags.sticky());
         let closes = instances
             .clone()
-            .any(|instance| instance.traits.closes_connections());
+            .any(|instance| instance.tags.closes_connections_on_failure());
         let has_backup = instances
             .into_iter()
-            .any(|instance| instance.traits.is_backup());
+            .any(|instance| instance.tags.is_backup());
         (sticky.is_some() || closes || has_backup).then(|| Self {
             sticky,
             closes,
@@ -79,8 +79,8 @@ pub(super) fn is_standby_instance<'a>(
     mut others: impl Iterator<Item = &'a Service>,
 ) -> bool {
     let precedes =
-        |other: &Service| !other.traits.is_backup() || age_rank(other) < age_rank(instance);
-    instance.traits.is_backup()
+        |other: &Service| !other.tags.is_backup() || age_rank(other) < age_rank(instance);
+    instance.tags.is_backup()
         && others.any(|other| {
             other.is_alive()
                 && other.name == instance.name
@@ -95,7 +95,7 @@ pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
 }
 
 /// Whether the instance's status allows its open connections to continue.
-pub(super) fn keeps_connections(instance: &Service) -> bool {
+pub(super) fn may_keep_open_connections(instance: &Service) -> bool {
     !matches!(instance.status, Status::Unhealthy | Status::Tombstone)
 }
 

@@ -8,7 +8,7 @@ use sys::text::format_list_up_to;
 use super::{NamedServices, RouteExclusion, instance_token};
 
 /// Maximum number of hosts that a problem names.
-const NAMED_HOSTS_MAX: usize = 4;
+const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The component name of problems that put data at risk. An alerting rule selects failures by this
 /// name.
 pub const DATA_PROBLEM_COMPONENT: &str = "data";
@@ -22,7 +22,7 @@ pub(super) fn home_token(service: &str, host: &str) -> u64 {
 
 /// Returns the problem of a stateful instance that runs with its own volume on a host other than
 /// `home`, which holds the service's data.
-pub(super) fn second_copy_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
+pub(super) fn duplicate_data_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
     let RouteExclusion {
         service,
         hostname,
@@ -42,7 +42,7 @@ pub(super) fn second_copy_problem(exclusion: &RouteExclusion, home: &str) -> Pro
         "if this copy has the newer data, run `{choose}`; otherwise remove it from the services \
          placed on {hostname}, and stop it on {hostname}, which keeps its volume"
     ))
-    .run(format!("docker stop {}", shell_quote(id)))
+    .with_command(format!("docker stop {}", shell_quote(id)))
 }
 
 /// Returns a problem for each service whose data may be split, because its callers write or have
@@ -55,14 +55,14 @@ pub(super) fn split_data_problems(services: &NamedServices, host: &LocalHost) ->
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
                 .because(format!(
                     "a copy was started with --force, and connections are balanced across separate volumes on {}",
-                    format_list_up_to(hosts, NAMED_HOSTS_MAX)
+                    format_list_up_to(hosts, HOSTS_IN_MESSAGE_MAX)
                 ))
                 .fix(format!(
                     "if each host should keep its own data, set the label SidecarData=false; otherwise run `{}` for the \
                      host with the newer data, and remove the service from the other hosts",
                     set_home_command(name, "HOST")
                 ))
-                .run(format!("sidecar services {}", shell_quote(name)));
+                .with_command(format!("sidecar services {}", shell_quote(name)));
             problems.push(problem.about(name));
         } else if let (Some(copy), Some(home)) = (hosts.first(), host.homes.host_of(name))
             && copy != home
@@ -92,25 +92,26 @@ fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
         .because(format!("the copy was started with --force, so connections will be balanced \
                           across both copies when it runs on {home} again"))
         .fix("if each host should keep its own data, set the label SidecarData=false; if the copy has the newer data")
-        .run(set_home_command(service, copy))
+        .with_command(set_home_command(service, copy))
 }
 
 fn home_conflict_problems(homes: &Homes) -> Vec<Problem> {
     let conflicts = homes.iter().filter_map(|(service, home)| {
-        let (host, rivals) = (home.host()?, home.conflicting_hosts());
-        let rivals = (!rivals.is_empty()).then(|| format_list_up_to(rivals, NAMED_HOSTS_MAX))?;
+        let (host, conflicting_hosts) = (home.host()?, home.conflicting_hosts());
+        let conflicting_hosts = (!conflicting_hosts.is_empty())
+            .then(|| format_list_up_to(conflicting_hosts, HOSTS_IN_MESSAGE_MAX))?;
         let problem = Problem::failed(
             DATA_PROBLEM_COMPONENT,
             format!("{service} stored data on different hosts during a network partition"),
         )
         .about(service)
         .because(format!(
-            "all callers now reach {host}, but {rivals} may also have accepted writes"
+            "all callers now reach {host}, but {conflicting_hosts} may also have accepted writes"
         ))
         .fix(format!(
             "compare the data, and select the host with the newer copy; to keep {host}"
         ))
-        .run(set_home_command(service, host));
+        .with_command(set_home_command(service, host));
         Some(problem)
     });
     conflicts.collect()

@@ -26,7 +26,7 @@ pub fn udp_endpoints(
         if is_standby_instance(service, others.map(AsRef::as_ref)) {
             continue;
         }
-        if is_second_copy(service, excluded) {
+        if is_excluded_data_copy(service, excluded) {
             continue;
         }
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
@@ -51,21 +51,21 @@ pub fn udp_endpoints(
             endpoints.push((port.service_port, endpoint));
         }
     }
-    let answers =
+    let is_on_live_host =
         |(_, endpoint): &(u16, Endpoint)| !snapshot.silent.contains_key(&*endpoint.hostname);
     for endpoints in by_service.values_mut() {
         // As in routes, instances on silent hosts (just declared dead, but may still return) only
         // count if there are no others.
-        if endpoints.iter().any(answers) {
-            endpoints.retain(answers);
+        if endpoints.iter().any(is_on_live_host) {
+            endpoints.retain(is_on_live_host);
         }
         endpoints.sort();
     }
     by_service
 }
 
-fn is_second_copy(instance: &Service, excluded: &[RouteExclusion]) -> bool {
-    instance.traits.needs_home()
+fn is_excluded_data_copy(instance: &Service, excluded: &[RouteExclusion]) -> bool {
+    instance.tags.needs_home()
         && excluded.iter().any(|exclusion| {
             matches!(exclusion.reason, ExclusionReason::SecondCopy(_))
                 && (&exclusion.hostname, &exclusion.id) == (&instance.hostname, &instance.id)

@@ -86,7 +86,11 @@ impl EndpointPreferences {
     }
 
     /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
-    pub(super) fn due_routes(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
+    pub(super) fn routes_to_recompute(
+        &mut self,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> Vec<RouteKey> {
         if self.by_route.is_empty() {
             self.locality_map = None;
             return Vec::new();

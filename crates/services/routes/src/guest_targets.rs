@@ -28,7 +28,7 @@ pub(super) fn guest_targets(
     }
     for offer in services
         .values()
-        .flat_map(ServiceInstances::routable_offers)
+        .flat_map(ServiceInstances::routable_instance_ports)
     {
         let instance = &offer.service;
         if !guests.values().any(|guest| guest.only.allows(instance)) {
@@ -41,7 +41,7 @@ pub(super) fn guest_targets(
         for ((protocol, _), offered) in offer.ports() {
             // An unhealthy instance that serves as a fallback is still safe to use through a
             // tunnel, because the receiving host verifies which service the port belongs to.
-            let is_fallback = instance.traits.is_fallback() && offered.destination.tunnel.is_some();
+            let is_fallback = instance.tags.is_fallback() && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;
             }

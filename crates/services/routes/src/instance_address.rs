@@ -33,12 +33,19 @@ pub(super) fn target_from_record(
 
 /// Returns the announced address of the port that this host reaches at `way`. The inverse of
 /// [`LocalHost::local_address_for`].
-pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr) -> SocketAddr {
+pub fn announced_address(
+    service: &Service,
+    protocol: Protocol,
+    local_address: SocketAddr,
+) -> SocketAddr {
     let ports = service.port_list().iter();
-    let ports = ports.filter(|port| port.port == way.port() && port.protocol() == Some(protocol));
+    let ports =
+        ports.filter(|port| port.port == local_address.port() && port.protocol() == Some(protocol));
     let ips = ports.filter_map(Service::address_of);
-    let ip = ips.min_by_key(|ip| (*ip != way.ip(), is_loopback(ip)));
-    ip.map_or(way, |ip| SocketAddr::new(ip, way.port()))
+    let ip = ips.min_by_key(|ip| (*ip != local_address.ip(), is_loopback(ip)));
+    ip.map_or(local_address, |ip| {
+        SocketAddr::new(ip, local_address.port())
+    })
 }
 
 /// Whether `ip` identifies a single host. `0.0.0.0` and `::` do not: a socket that connects to them

@@ -67,7 +67,7 @@ pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
     ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVATION_TTL, Workload,
 };
-pub use port_placement::{Intake, PortPlacement};
+pub use port_placement::{InterceptionMode, PortPlacement};
 pub use project_problems::{PROXY_MODE_PROBLEM_COMPONENT, REDEPLOY_REMEDY};
 pub use project_routes::{Availability, NamedService, NamedServices};
 pub use router::Router;
@@ -246,7 +246,7 @@ impl Endpoint {
         Destination {
             address: self.address,
             tunnel: self.tunnel,
-            residence: self.residence,
+            address_ownership: self.residence,
         }
     }
 
@@ -344,7 +344,7 @@ impl fmt::Display for ExclusionReason {
 
 impl Routes {
     /// Returns the TCP routes that have an endpoint, by ServicePort.
-    pub fn served_routes(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
+    pub fn tcp_routes_with_endpoints(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
         let by_port = self.by_port.iter().map(|(port, route)| (*port, route));
         by_port.filter(|(_, route)| !route.is_vacant())
     }
@@ -361,7 +361,7 @@ impl Routes {
     }
 
     /// Returns the [`instance_token`] of every instance in a route, including the reserve.
-    pub fn routed_tokens(&self) -> BTreeSet<u64> {
+    pub fn routed_instance_tokens(&self) -> BTreeSet<u64> {
         let numbered = self
             .by_port
             .values()
@@ -396,7 +396,7 @@ impl Routes {
 
     /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it
     /// changes.
-    fn set_vacancy(&mut self, port: PortKey, placement: Option<PortPlacement>) {
+    fn set_vacant_port(&mut self, port: PortKey, placement: Option<PortPlacement>) {
         if self.vacant.get(&port) == placement.as_ref() {
             return;
         }
@@ -453,7 +453,7 @@ impl Routes {
     /// Returns the routes with the final weights of any ramp-up to nearby instances, skipping the
     /// intermediate steps.
     #[must_use]
-    pub fn with_final_weights(&self) -> Self {
+    pub fn with_ramp_up_completed(&self) -> Self {
         let mut routes = self.clone();
         for (port, route) in &self.after_ramp_up {
             routes.by_port.insert(*port, route.clone());

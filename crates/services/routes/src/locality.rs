@@ -31,7 +31,7 @@ use super::{Endpoint, Route};
 const OVERLOAD_FACTOR_MAX: f64 = 2.0;
 /// Lower bound on an instance's remaining capacity, as a fraction of its load limit. A full
 /// instance must still be able to take requests while the other instances are ramping up.
-const CAPACITY_FRACTION_MIN: f64 = 1e-6;
+const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
 /// A locality tier whose instances would get at most this fraction of the requests gets none.
 const TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
@@ -71,9 +71,9 @@ impl LocalityMap {
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut hosts = vec![0.0; 2];
         let mut places = BTreeMap::new();
-        let mut circles = BTreeMap::new();
+        let mut tiers_by_host = BTreeMap::new();
         for name in snapshot.members.keys().chain([&snapshot.hostname]) {
-            if circles.contains_key(name) {
+            if tiers_by_host.contains_key(name) {
                 continue;
             }
             let mut new = || {
@@ -93,18 +93,16 @@ impl LocalityMap {
                     name => *places.entry(("", name)).or_insert_with(new),
                 };
             }
-            let around = [host, zone, region, CLUSTER_TIER];
-            circles.insert(name.clone(), around);
-            let mut different = around.to_vec();
+            let host_tiers = [host, zone, region, CLUSTER_TIER];
+            tiers_by_host.insert(name.clone(), host_tiers);
+            let mut different = host_tiers.to_vec();
             different.dedup();
-            different
-                .into_iter()
-                .for_each(|circle| hosts[circle] += 1.0);
+            different.into_iter().for_each(|tier| hosts[tier] += 1.0);
         }
         Self {
             topology: snapshot.topology,
             hostname: snapshot.hostname.clone(),
-            tiers_by_host: circles,
+            tiers_by_host,
             hosts,
         }
     }
@@ -114,17 +112,13 @@ impl LocalityMap {
         // A host's records can arrive before the host is known as a member. Treat such a host as
         // belonging only to the cluster tier.
         let unknown = [EMPTY_TIER, EMPTY_TIER, EMPTY_TIER, CLUSTER_TIER];
-        let circles = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
+        let tiers = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
-            LocalityPolicy::Host => circles,
+            LocalityPolicy::Host => tiers,
             // Ignore the host tier. A host with an unknown zone does not form a zone of its own.
-            LocalityPolicy::Zone => circles.map(|circle| {
-                if circle == circles[0] {
-                    EMPTY_TIER
-                } else {
-                    circle
-                }
-            }),
+            LocalityPolicy::Zone => {
+                tiers.map(|tier| if tier == tiers[0] { EMPTY_TIER } else { tier })
+            }
         }
     }
 }
@@ -140,10 +134,14 @@ pub(super) struct LocalityPreference {
 
 impl LocalityPreference {
     /// Weights the endpoints of a new route by locality.
-    pub(super) fn new(policy: LocalityPolicy, route: &mut Route, around: &LocalityMap) -> Self {
-        let division = TrafficSplit::compute(policy, route, around);
-        let parts = division.parts;
-        division.apply_weights(route, &parts, around);
+    pub(super) fn new(
+        policy: LocalityPolicy,
+        route: &mut Route,
+        locality_map: &LocalityMap,
+    ) -> Self {
+        let split = TrafficSplit::compute(policy, route, locality_map);
+        let parts = split.shares;
+        split.apply_weights(route, &parts, locality_map);
         Self {
             policy,
             parts,
@@ -152,9 +150,9 @@ impl LocalityPreference {
     }
 
     /// Reweights the endpoints of a changed route, ramping up gradually to nearby instances.
-    pub(super) fn update(&mut self, route: &mut Route, around: &LocalityMap, now: Instant) {
-        let division = TrafficSplit::compute(self.policy, route, around);
-        let wanted = division.parts;
+    pub(super) fn update(&mut self, route: &mut Route, locality_map: &LocalityMap, now: Instant) {
+        let split = TrafficSplit::compute(self.policy, route, locality_map);
+        let wanted = split.shares;
         let grows =
             |parts: &CumulativeShares| wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01);
         let (since, before) = match self.ramp_up {
@@ -175,7 +173,7 @@ impl LocalityPreference {
             self.ramp_up = None;
             self.parts = wanted;
         }
-        division.apply_weights(route, &self.parts, around);
+        split.apply_weights(route, &self.parts, locality_map);
     }
 
     /// Time of the next ramp-up step.
@@ -203,25 +201,25 @@ struct EndpointLoad {
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
 struct TrafficSplit {
     candidates: Vec<EndpointLoad>,
-    parts: CumulativeShares,
+    shares: CumulativeShares,
 }
 
 impl TrafficSplit {
-    fn compute(policy: LocalityPolicy, route: &mut Route, around: &LocalityMap) -> Self {
-        let own = around.tiers(&around.hostname, policy);
+    fn compute(policy: LocalityPolicy, route: &mut Route, locality_map: &LocalityMap) -> Self {
+        let own = locality_map.tiers(&locality_map.hostname, policy);
         let endpoints = std::mem::take(&mut route.endpoints);
         let weights: f64 = endpoints
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit = OVERLOAD_FACTOR_MAX * around.hosts[CLUSTER_TIER] / weights;
+        let limit = OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_TIER] / weights;
         let candidate = |endpoint: Endpoint| {
-            let circles = around.tiers(&endpoint.hostname, policy);
+            let tiers = locality_map.tiers(&endpoint.hostname, policy);
             let mut levels = 0..TIER_COUNT - 1;
             let distance =
-                levels.find(|level| circles[*level] == own[*level] && own[*level] != EMPTY_TIER);
+                levels.find(|level| tiers[*level] == own[*level] && own[*level] != EMPTY_TIER);
             EndpointLoad {
-                tiers: circles,
+                tiers,
                 distance: distance.unwrap_or(TIER_COUNT - 1),
                 load: 0.0,
                 capacity: limit * f64::from(endpoint.weight),
@@ -234,52 +232,60 @@ impl TrafficSplit {
         let mut left = if candidates.is_empty() { 0.0 } else { 1.0 };
         let parts = std::array::from_fn(|level| {
             // For each tier: the unassigned requests, and the remaining capacity.
-            let mut circles = BTreeMap::<usize, (f64, f64)>::new();
+            let mut totals_by_tier = BTreeMap::<usize, (f64, f64)>::new();
             for candidate in &candidates {
-                let circle = candidate.tiers[level];
-                let hosts = around.hosts[circle];
-                let (waiting, room) = circles.entry(circle).or_insert((hosts, 0.0));
+                let tier = candidate.tiers[level];
+                let hosts = locality_map.hosts[tier];
+                let (waiting, capacity) = totals_by_tier.entry(tier).or_insert((hosts, 0.0));
                 *waiting -= candidate.load;
-                *room += candidate.capacity;
+                *capacity += candidate.capacity;
             }
-            if let Some((waiting, room)) = circles.get(&own[level])
+            if let Some((waiting, capacity)) = totals_by_tier.get(&own[level])
                 && *waiting > 0.0
             {
-                left *= 1.0 - (room / waiting).min(1.0);
+                left *= 1.0 - (capacity / waiting).min(1.0);
             }
             for candidate in &mut candidates {
                 if candidate.distance == level {
                     candidate.share = candidate
                         .capacity
-                        .max(CAPACITY_FRACTION_MIN * (candidate.load + candidate.capacity));
+                        .max(SPARE_CAPACITY_FRACTION_MIN * (candidate.load + candidate.capacity));
                 }
-                let (waiting, room) = circles[&candidate.tiers[level]];
-                let answered = candidate.capacity * (waiting.max(0.0) / room).min(1.0);
-                candidate.load += answered;
-                candidate.capacity -= answered;
+                let (waiting, capacity) = totals_by_tier[&candidate.tiers[level]];
+                let assigned = candidate.capacity * (waiting.max(0.0) / capacity).min(1.0);
+                candidate.load += assigned;
+                candidate.capacity -= assigned;
             }
             1.0 - left
         });
-        Self { candidates, parts }
+        Self {
+            candidates,
+            shares: parts,
+        }
     }
 
     /// Sets each endpoint's weight. Endpoints with weight zero become the reserve.
-    fn apply_weights(mut self, route: &mut Route, parts: &CumulativeShares, around: &LocalityMap) {
+    fn apply_weights(
+        mut self,
+        route: &mut Route,
+        parts: &CumulativeShares,
+        locality_map: &LocalityMap,
+    ) {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
             let group = self.candidates.iter_mut();
             let group: Vec<_> = group
                 .filter(|candidate| candidate.distance == level)
                 .collect();
-            let room: f64 = group.iter().map(|candidate| candidate.share).sum();
+            let capacity: f64 = group.iter().map(|candidate| candidate.share).sum();
             // If this tier has no instance, its requests carry over to the next wider tier.
-            let requests = if room > 0.0 && part - given > TRAFFIC_SHARE_MIN {
+            let requests = if capacity > 0.0 && part - given > TRAFFIC_SHARE_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
                 0.0
             };
             for candidate in group {
-                candidate.share *= requests / room;
+                candidate.share *= requests / capacity;
             }
         }
         let used = self
@@ -305,7 +311,7 @@ impl TrafficSplit {
                 // weight.
                 endpoint.weight
             } else {
-                (candidate.share / unit + rounding_offset(&around.hostname, &endpoint)) as u8
+                (candidate.share / unit + rounding_offset(&locality_map.hostname, &endpoint)) as u8
             };
             if weight == 0 {
                 route.reserve.push(endpoint);
@@ -419,14 +425,15 @@ mod tests {
 
     #[test]
     fn requests_return_gradually_and_leave_at_once() {
-        let around = cluster(&SIX);
+        let locality_map = cluster(&SIX);
         let start = Instant::now();
         let mut first = route(&SIX);
-        let mut preference = LocalityPreference::new(LocalityPolicy::Zone, &mut first, &around);
+        let mut preference =
+            LocalityPreference::new(LocalityPolicy::Zone, &mut first, &locality_map);
         let mut percent = |hosts: &[&str], seconds: u64| {
             let mut route = route(hosts);
             let now = start + Duration::from_secs(seconds);
-            preference.update(&mut route, &around, now);
+            preference.update(&mut route, &locality_map, now);
             let (shares, _) = shares(&route);
             let near = shares.iter().filter(|share| share.0.starts_with('a'));
             let near: u32 = near.map(|(_, percent)| percent).sum();
@@ -445,10 +452,10 @@ mod tests {
     #[test]
     fn host_of_unknown_zone_prefers_no_zone() {
         let hosts = ["x1", "x2", "x3"];
-        let around = cluster_of("x1", &hosts);
+        let locality_map = cluster_of("x1", &hosts);
         for (policy, used) in [(LocalityPolicy::Zone, 3), (LocalityPolicy::Host, 1)] {
             let mut route = route(&hosts);
-            LocalityPreference::new(policy, &mut route, &around);
+            LocalityPreference::new(policy, &mut route, &locality_map);
             assert_eq!(route.endpoints.len(), used, "{policy:?}");
             assert!(
                 route

@@ -6,11 +6,17 @@
 
 use catalog::{ClaimState, LocalityPolicy, Port};
 
-use super::{Balancing, Endpoint, Route, offered_ports::Claim, port_ownership::ClaimRank};
+use super::{
+    Balancing, Endpoint, Route, offered_ports::InstancePortClaim, port_ownership::ClaimRank,
+};
 
 /// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
 /// another distribution.
-pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostname: &str) {
+pub(super) fn prefer_local_instance(
+    route: &mut Route,
+    claims: &[InstancePortClaim],
+    hostname: &str,
+) {
     let is_on_loopback = |endpoint: &Endpoint| {
         let address = endpoint.destination().instance_address();
         let is_endpoint = |port: &Port| port.port == address.port() && port.is_tunnel_to_loopback();
@@ -33,7 +39,7 @@ pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostnam
 
 /// Whether the service asks for traffic to be spread across hosts: it picks instances by hashing,
 /// or its oldest instance has `Locality` set to `any` or `zone`.
-fn is_balanced_across_hosts(route: &Route, claims: &[Claim]) -> bool {
+fn is_balanced_across_hosts(route: &Route, claims: &[InstancePortClaim]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
     let oldest = instances.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
     route
@@ -41,6 +47,6 @@ fn is_balanced_across_hosts(route: &Route, claims: &[Claim]) -> bool {
         .as_deref()
         .is_some_and(Balancing::selects_by_hash)
         || oldest.is_some_and(|oldest| {
-            oldest.traits.has_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
+            oldest.tags.has_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
         })
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use catalog::{LocalHost, Snapshot};
-use problem::{Code, Problem, shell_quote};
+use problem::{Problem, ProblemCode, shell_quote};
 
 use super::{NamedServices, data_homes::departed_home_remedy};
 
@@ -26,14 +26,14 @@ pub(super) fn missing_service_problems(
                     .contains(name)
                     .then(|| blocked_callers_problem(name))
             })?;
-        Some(problem.about(name).with_code(Code::MissingService))
+        Some(problem.about(name).with_code(ProblemCode::MissingService))
     });
     problems.collect()
 }
 
-fn no_host_runs_problem(name: &str) -> Problem {
+fn not_running_anywhere_problem(name: &str) -> Problem {
     Problem::failed("compose", format!("no host runs {name}"))
-        .run(format!("sidecar explain {}", shell_quote(name)))
+        .with_command(format!("sidecar explain {}", shell_quote(name)))
 }
 
 /// Reports a stateful service whose home (the host with its data) has left the cluster or was
@@ -51,7 +51,7 @@ fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> O
     let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
     let cause = format!("the agent of {home}, which has its data, has stopped or left");
     Some(
-        no_host_runs_problem(name)
+        not_running_anywhere_problem(name)
             .because(cause)
             .fix(departed_home_remedy(name)),
     )
@@ -68,12 +68,7 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
     }
     let mut records = snapshot.services().filter(|record| !record.is_tombstone());
     let other = records.find(|record| {
-        may_be_same_compose_service(
-            name,
-            services,
-            &record.name,
-            record.traits.project_services(),
-        )
+        may_be_same_compose_service(name, services, &record.name, record.tags.project_services())
     })?;
     Some(other_project_problem(name, &other.name, &other.hostname))
 }
@@ -81,7 +76,7 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
 /// Reports a missing service that containers are waiting for. Only a warning, since hosts are
 /// deployed in any order.
 fn blocked_callers_problem(name: &str) -> Problem {
-    no_host_runs_problem(name)
+    not_running_anywhere_problem(name)
         .into_warning()
         .because("containers are waiting to connect to it")
         .fix("start it on its host, or place it on a host and deploy again")

@@ -16,11 +16,11 @@ use super::{
     Availability, Destination, Endpoint, ExclusionReason, NamedService, PortKey, Route,
     RouteExclusion, TunnelTarget,
     balancing_labels::{
-        Balancing, instance_token, is_standby_instance, keeps_connections, share_a_port,
+        Balancing, instance_token, is_standby_instance, may_keep_open_connections, share_a_port,
     },
     instance_address::target_from_record,
     port_ownership::{self, ClaimRank},
-    project_routes::{accepts_as_fallback, uses_fallbacks},
+    project_routes::{can_serve_port_as_fallback, should_route_to_fallbacks},
 };
 
 /// All instances of one service, healthy or not, and the routing decisions that depend on no other
@@ -30,7 +30,7 @@ pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstancePorts>,
     /// The instances' claims, by ServicePort. TCP claims only count if the instance has the
     /// service's proxy mode.
-    pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
+    pub(super) claims: BTreeMap<PortKey, Vec<InstancePortClaim>>,
     pub(super) excluded: Vec<RouteExclusion>,
     /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
     pub(super) retained_instances: Vec<u64>,
@@ -58,7 +58,7 @@ pub(super) struct InstancePorts {
 
 /// One existing instance that offers one ServicePort at one address.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct InstancePortClaim {
     pub(super) service: Arc<Service>,
     pub(super) offered: OfferedPort,
 }
@@ -75,22 +75,22 @@ pub(super) struct OfferedPort {
 impl ServiceInstances {
     /// Returns the ports of all instances, except stateful instances on a host other than the one
     /// that holds the service's data.
-    pub(super) fn routable_offers(&self) -> impl Iterator<Item = &InstancePorts> + Clone {
+    pub(super) fn routable_instance_ports(&self) -> impl Iterator<Item = &InstancePorts> + Clone {
         let offers = self.offers.iter();
-        offers.filter(|offer| self.home_if_second_copy(&offer.service).is_none())
+        offers.filter(|offer| self.home_if_on_wrong_host(&offer.service).is_none())
     }
 
-    /// Returns the records behind [`Self::routable_offers`], including instances that this host
+    /// Returns the records behind [`Self::routable_instance_ports`], including instances that this host
     /// cannot reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.routable_offers().map(|offer| &*offer.service)
+        self.routable_instance_ports().map(|offer| &*offer.service)
     }
 
     /// If the instance is stateful but runs on the wrong host, returns the service's home: the host
     /// that holds its data.
-    fn home_if_second_copy(&self, instance: &Service) -> Option<&str> {
+    fn home_if_on_wrong_host(&self, instance: &Service) -> Option<&str> {
         let home = self.home.as_deref()?;
-        (instance.traits.needs_home() && instance.hostname != home).then_some(home)
+        (instance.tags.needs_home() && instance.hostname != home).then_some(home)
     }
 
     /// Sets the service's home, the host that holds its data. Without a `recorded` one, the host of
@@ -98,7 +98,7 @@ impl ServiceInstances {
     /// must not send clients to an empty database.
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
-        let copies = instances.filter(|instance| instance.traits.needs_home());
+        let copies = instances.filter(|instance| instance.tags.needs_home());
         let oldest = copies.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
         self.home = oldest.map(|oldest| recorded.unwrap_or(&oldest.hostname).to_owned());
         self.is_home_recorded = recorded.is_some();
@@ -106,12 +106,16 @@ impl ServiceInstances {
 
     /// Whether there are instances, and all are backups.
     pub(super) fn has_only_backups(&self) -> bool {
-        self.records().next().is_some()
-            && self.records().all(|instance| instance.traits.is_backup())
+        self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
     /// Builds the route of one of the service's ports from its instances' `claims` on that port.
-    pub(super) fn build_route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
+    pub(super) fn build_route(
+        &self,
+        name: &str,
+        protocol: Protocol,
+        claims: &[InstancePortClaim],
+    ) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
         // Instances can only differ in mode on a named port (one that stand-ins forward to). In
@@ -144,14 +148,14 @@ impl ServiceInstances {
             home: self.home.clone().filter(|_| self.is_home_recorded),
             ..Route::default()
         };
-        self.separate_silent_instances(&mut route);
+        self.remove_instances_on_silent_hosts(&mut route);
         route
     }
 
     /// Removes the instances of silent hosts (just declared dead, but may still return) from a
     /// route that has other endpoints. Lists those whose clients wait for the host in
     /// [`Route::silent`].
-    fn separate_silent_instances(&self, route: &mut Route) {
+    fn remove_instances_on_silent_hosts(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
         for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
             hosts.insert(offer.service.hostname.as_str());
@@ -176,7 +180,7 @@ impl ServiceInstances {
 
     /// Whether another instance takes over the clients of `offer`, because its host is confirmed to
     /// be unreachable. Always false for a service with sticky sessions.
-    fn is_replaced(&self, offer: &InstancePorts) -> bool {
+    fn is_replaced_after_host_loss(&self, offer: &InstancePorts) -> bool {
         let replaces = |other: &InstancePorts| {
             other.silence.is_none()
                 && other.service.is_alive()
@@ -189,7 +193,7 @@ impl ServiceInstances {
             sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
         };
         offer.silence == Some(SilenceStage::Confirmed)
-            && self.routable_offers().any(replaces)
+            && self.routable_instance_ports().any(replaces)
             && !is_sticky()
     }
 
@@ -198,21 +202,21 @@ impl ServiceInstances {
     pub(super) fn update_retained_instances(&mut self) -> bool {
         let closes = self
             .records()
-            .any(|instance| instance.traits.closes_connections());
+            .any(|instance| instance.tags.closes_connections_on_failure());
         let instances = self
-            .routable_offers()
-            .filter(|offer| closes && !self.is_replaced(offer));
+            .routable_instance_ports()
+            .filter(|offer| closes && !self.is_replaced_after_host_loss(offer));
         let instances = instances.map(|offer| &*offer.service).filter(|instance| {
-            keeps_connections(instance) && !is_standby_instance(instance, self.records())
+            may_keep_open_connections(instance) && !is_standby_instance(instance, self.records())
         });
-        let (mut lasting, mut former) = (Vec::new(), Vec::new());
+        let (mut retained, mut former) = (Vec::new(), Vec::new());
         for instance in instances {
             let token = instance_token(&instance.hostname, &instance.id);
-            lasting.push(token);
-            former.extend(instance.traits.former_addresses().map(|ip| (token, ip)));
+            retained.push(token);
+            former.extend(instance.tags.former_addresses().map(|ip| (token, ip)));
         }
-        let is_changed = self.retained_instances != lasting || self.former_addresses != former;
-        (self.retained_instances, self.former_addresses) = (lasting, former);
+        let is_changed = self.retained_instances != retained || self.former_addresses != former;
+        (self.retained_instances, self.former_addresses) = (retained, former);
         is_changed
     }
 
@@ -221,19 +225,19 @@ impl ServiceInstances {
     pub(super) fn named_routes(
         &self,
         name: &str,
-        mut arrange: impl FnMut(PortKey, &mut Route, &[Claim]),
+        mut arrange: impl FnMut(PortKey, &mut Route, &[InstancePortClaim]),
     ) -> Option<NamedService> {
-        let is_in_project = |offer: &&InstancePorts| offer.service.traits.is_in_project();
+        let is_in_project = |offer: &&InstancePorts| offer.service.tags.is_in_project();
         self.offers.iter().find(is_in_project)?;
         let mut named = NamedService {
             home: self.home.clone(),
             ..NamedService::default()
         };
-        let mut ports = BTreeMap::<PortKey, Vec<Claim>>::new();
-        let uses_fallbacks = uses_fallbacks(self.records());
-        for offer in self.routable_offers().filter(is_in_project) {
+        let mut ports = BTreeMap::<PortKey, Vec<InstancePortClaim>>::new();
+        let uses_fallbacks = should_route_to_fallbacks(self.records());
+        for offer in self.routable_instance_ports().filter(is_in_project) {
             let service = &offer.service;
-            if service.traits.has_data() {
+            if service.tags.has_data() {
                 named.data_hosts.insert(service.hostname.clone());
             }
             let has_ports = service.port_list().iter().any(Port::is_routed_by_name);
@@ -242,7 +246,7 @@ impl ServiceInstances {
             }
             for &(port, offered) in &offer.named {
                 let mut service = service.clone();
-                if uses_fallbacks && accepts_as_fallback(&service, port) {
+                if uses_fallbacks && can_serve_port_as_fallback(&service, port) {
                     named.fallback_hosts.insert(service.hostname.clone());
                     // Treat the fallback instance as alive for this port. Only a private copy of
                     // the record is changed.
@@ -251,7 +255,7 @@ impl ServiceInstances {
                 ports
                     .entry(port)
                     .or_default()
-                    .push(Claim { service, offered });
+                    .push(InstancePortClaim { service, offered });
             }
         }
         for (port, claims) in ports {
@@ -269,7 +273,7 @@ impl ServiceInstances {
             let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
             if port.0 == Protocol::Tcp
                 && !route.is_vacant()
-                && alive.all(|claim| claim.service.traits.is_refusing_port(port.1))
+                && alive.all(|claim| claim.service.tags.is_non_listening_port(port.1))
             {
                 named.refused.push(port);
             }
@@ -281,7 +285,7 @@ impl ServiceInstances {
     /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no
     /// mode.
     pub(super) fn select_mode(&mut self) {
-        let tcp_claims = self.routable_offers().flat_map(|offer| {
+        let tcp_claims = self.routable_instance_ports().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
             tcp.map(|(_, offered)| (offered.claim_state, &*offer.service))
@@ -291,7 +295,7 @@ impl ServiceInstances {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for offer in &self.offers {
             excluded.extend_from_slice(&offer.rejected);
-            if let Some(home) = self.home_if_second_copy(&offer.service) {
+            if let Some(home) = self.home_if_on_wrong_host(&offer.service) {
                 let reason = ExclusionReason::SecondCopy(home.to_owned());
                 excluded.push(new_exclusion(&offer.service, (Protocol::Tcp, 0), reason));
                 continue;
@@ -300,7 +304,7 @@ impl ServiceInstances {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
                     let claims = claims.entry(port).or_default();
-                    claims.push(Claim { service, offered });
+                    claims.push(InstancePortClaim { service, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
                     excluded.push(new_exclusion(&offer.service, port, reason));
@@ -386,14 +390,17 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
 }
 
 /// Returns the sorted endpoints of the claims whose instance satisfies `is_wanted`.
-fn sorted_endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endpoint> {
+fn sorted_endpoints(
+    claims: &[InstancePortClaim],
+    is_wanted: impl Fn(&Service) -> bool,
+) -> Vec<Endpoint> {
     let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
     let mut endpoints = Vec::from_iter(wanted.map(|claim| Endpoint {
         hostname: claim.service.hostname.clone(),
         id: claim.service.id.clone(),
         address: claim.offered.destination.address,
         tunnel: claim.offered.destination.tunnel,
-        residence: claim.offered.destination.residence,
+        residence: claim.offered.destination.address_ownership,
         weight: claim.service.weight(),
     }));
     endpoints.sort();
@@ -403,7 +410,7 @@ fn sorted_endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> V
 
 /// Returns a route's locality policy. If the instances disagree, the oldest instance's policy
 /// applies.
-pub(super) fn locality_policy(claims: &[Claim]) -> Option<LocalityPolicy> {
+pub(super) fn locality_policy(claims: &[InstancePortClaim]) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()
         .min_by_key(|claim| ClaimRank::new(ClaimState::Holding, &claim.service));

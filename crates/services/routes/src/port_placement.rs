@@ -3,7 +3,7 @@
 //!
 //! The first matching row decides:
 //!
-//! | the port | [`PortPlacement`] | [`Intake`] without steering |
+//! | the port | [`PortPlacement`] | [`InterceptionMode`] without steering |
 //! |---|---|---|
 //! | a local container publishes the same port number, and packets cannot be redirected | `Unserved` | none |
 //! | a local container publishes the same port number, or an instance listens on it | `Builtin` | `Redirected` |
@@ -30,7 +30,8 @@ use super::{Balancing, Destination, PortKey, is_loopback};
 /// How clients' connections to a ServicePort reach the proxy's socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Intake {
+#[schemars(rename = "Intake")]
+pub enum InterceptionMode {
     /// The socket is bound to the port number itself, which no other process can then use.
     Direct,
     /// nftables redirects the packets to the port that the socket is bound to.
@@ -47,16 +48,16 @@ pub enum PortPlacement {
     Unserved,
     /// HAProxy or Envoy, if the host has one and the port is TCP. Otherwise the built-in proxy.
     AnyProxy {
-        /// The built-in proxy's preferred interception mode. Its fallback is [`Intake::Direct`].
-        preferred: Intake,
+        /// The built-in proxy's preferred interception mode. Its fallback is [`InterceptionMode::Direct`].
+        preferred: InterceptionMode,
     },
     /// The built-in proxy, even if HAProxy or Envoy is in use.
     Builtin {
-        /// The interception mode to try first: [`Intake::Steered`], or the same as `fallback`.
-        preferred: Intake,
+        /// The interception mode to try first: [`InterceptionMode::Steered`], or the same as `fallback`.
+        preferred: InterceptionMode,
         /// The interception mode to use if BPF steering is unavailable, because the kernel refuses
         /// it or the proxy process is too old to support it.
-        fallback: Intake,
+        fallback: InterceptionMode,
     },
     /// HAProxy or Envoy serves the port. The built-in proxy receives this value in place of
     /// `AnyProxy`, and only uses the route for its open connections.
@@ -66,7 +67,7 @@ pub enum PortPlacement {
 impl Default for PortPlacement {
     fn default() -> Self {
         Self::AnyProxy {
-            preferred: Intake::Direct,
+            preferred: InterceptionMode::Direct,
         }
     }
 }
@@ -74,25 +75,25 @@ impl Default for PortPlacement {
 impl PortPlacement {
     /// Returns a placement in which the built-in proxy serves the port, with `intake` as both its
     /// preferred and its fallback interception mode.
-    pub fn builtin(intake: Intake) -> Self {
+    pub fn builtin(mode: InterceptionMode) -> Self {
         Self::Builtin {
-            preferred: intake,
-            fallback: intake,
+            preferred: mode,
+            fallback: mode,
         }
     }
 
     /// Makes steering the preferred interception mode, if the built-in proxy opens a socket for the
     /// port.
     #[must_use]
-    pub fn with_steering(mut self) -> Self {
+    pub fn with_bpf_steering(mut self) -> Self {
         if let Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } = &mut self {
-            *preferred = Intake::Steered;
+            *preferred = InterceptionMode::Steered;
         }
         self
     }
 
     /// The interception mode that the built-in proxy tries first; `None` if it opens no socket.
-    pub fn preferred_interception(self) -> Option<Intake> {
+    pub fn preferred_interception(self) -> Option<InterceptionMode> {
         match self {
             Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } => Some(preferred),
             Self::Unserved | Self::External => None,
@@ -100,9 +101,9 @@ impl PortPlacement {
     }
 
     /// The built-in proxy's interception mode without steering; `None` if it opens no socket.
-    pub fn fallback_interception(self) -> Option<Intake> {
+    pub fn fallback_interception(self) -> Option<InterceptionMode> {
         match self {
-            Self::AnyProxy { .. } => Some(Intake::Direct),
+            Self::AnyProxy { .. } => Some(InterceptionMode::Direct),
             Self::Builtin { fallback, .. } => Some(fallback),
             Self::Unserved | Self::External => None,
         }
@@ -129,7 +130,7 @@ pub(super) struct PortClaimant<'a> {
 
 /// Whether an instance uses the ServicePort's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum PortNumberUse {
+enum PortNumberOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
     /// The instance listens on that port number, either on this host or on another one. In the
@@ -152,31 +153,33 @@ pub(super) fn decide_placement(
         && Balancing::from_instances(claimants.iter().map(|claimant| claimant.service)).is_some();
     let needs_builtin = is_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
-    let uses = uses.map(|claimant| port_number_use(port.1, claimant, host));
-    let number_use = uses.max().unwrap_or(PortNumberUse::None);
+    let uses = uses.map(|claimant| port_number_overlap(port.1, claimant, host));
+    let number_use = uses.max().unwrap_or(PortNumberOverlap::None);
     // Leave the port number free if a container publishes it, even a stopped one: the container
     // must be able to start again at any time.
-    let is_published = host.published.contains(&port) && number_use != PortNumberUse::AtBindAddress;
+    let is_published =
+        host.published.contains(&port) && number_use != PortNumberOverlap::AtBindAddress;
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
     // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // Stay redirected: the container that needed the port number has probably only stopped briefly.
-    let was_redirected =
-        previous.and_then(PortPlacement::fallback_interception) == Some(Intake::Redirected);
+    let was_redirected = previous.and_then(PortPlacement::fallback_interception)
+        == Some(InterceptionMode::Redirected);
     let is_needed = is_published
-        || number_use == PortNumberUse::OnHost
+        || number_use == PortNumberOverlap::OnHost
         || is_held_by_other_proxy
         || was_redirected;
     let placement = match (is_needed, host.can_redirect) {
-        (true, true) => PortPlacement::builtin(Intake::Redirected),
+        (true, true) => PortPlacement::builtin(InterceptionMode::Redirected),
         (true, false) if is_published => PortPlacement::Unserved,
-        _ if needs_builtin => PortPlacement::builtin(Intake::Direct),
+        _ if needs_builtin => PortPlacement::builtin(InterceptionMode::Direct),
         _ => PortPlacement::default(),
     };
     // Do not steer if that would take connections meant for the agent itself or for the instance.
-    let is_taken = host.agent_ports.contains(&port.1) || number_use == PortNumberUse::AtBindAddress;
+    let is_taken =
+        host.agent_ports.contains(&port.1) || number_use == PortNumberOverlap::AtBindAddress;
     match host.can_steer && port.0 == Protocol::Tcp && !is_taken {
-        true => placement.with_steering(),
+        true => placement.with_bpf_steering(),
         false => placement,
     }
 }
@@ -187,19 +190,23 @@ pub(super) fn is_private(claimants: &[PortClaimant<'_>], host: &LocalHost) -> bo
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
-fn port_number_use(number: u16, claimant: &PortClaimant<'_>, host: &LocalHost) -> PortNumberUse {
+fn port_number_overlap(
+    number: u16,
+    claimant: &PortClaimant<'_>,
+    host: &LocalHost,
+) -> PortNumberOverlap {
     let address = claimant.destination.instance_address();
     let mut public_ports = claimant.service.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
-        return PortNumberUse::None;
+        return PortNumberOverlap::None;
     }
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
-        PortNumberUse::AtBindAddress
+        PortNumberOverlap::AtBindAddress
     } else if !claimant.is_here || host.is_own_address(ip) || is_loopback(&ip) {
-        PortNumberUse::OnHost
+        PortNumberOverlap::OnHost
     } else {
-        PortNumberUse::None
+        PortNumberOverlap::None
     }
 }
 
@@ -208,7 +215,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::{
-        Intake::{Direct, Redirected, Steered},
+        InterceptionMode::{Direct, Redirected, Steered},
         *,
     };
     use crate::tests::instance;

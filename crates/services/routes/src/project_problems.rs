@@ -12,7 +12,7 @@ use super::{DATA_PROBLEM_COMPONENT, NamedServices, missing_services};
 /// The component name of the problem that a service's proxy mode differs between hosts.
 pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
 /// Maximum number of hosts that a problem names.
-const NAMED_HOSTS_MAX: usize = 4;
+const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The remedy for containers that differ from their project. It is deliberately not a command: the
 /// agent does not know the user's `-f`, `-p` and profiles, and without them a command could replace
 /// production with the development configuration.
@@ -58,7 +58,7 @@ pub(super) fn local_project_problems(
 }
 
 fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
-    let hosts = format_list_up_to(tcp_hosts, NAMED_HOSTS_MAX);
+    let hosts = format_list_up_to(tcp_hosts, HOSTS_IN_MESSAGE_MAX);
     let (_, service) = name.rsplit_once('/').unwrap_or_default();
     let service = shell_quote(service);
     Problem::warning(
@@ -88,7 +88,8 @@ fn fallback_problem(name: &str) -> Problem {
 /// Reports a plain Compose service on this host that has the same name as a stateful service
 /// elsewhere. Only a warning, since the project may be unrelated.
 fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
-    let hosts = (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, NAMED_HOSTS_MAX))?;
+    let hosts =
+        (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, HOSTS_IN_MESSAGE_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
         .because(format!(
             "Compose started it without the override file from `sidecar compose`, so its callers do not see the data on {hosts}"
@@ -110,7 +111,7 @@ fn unplaced_container_problem(
     );
     let outside = format!("{name} is running on a host that sidecar did not deploy it to");
     let (what, cause, remedy) = match container.coverage {
-        PlacementStatus::Tool => return Some(running_tool_problem(name, outside)),
+        PlacementStatus::Tool => return Some(running_tool_service_problem(name, outside)),
         PlacementStatus::PlacedHere => (
             format!("{name} is running, but is not registered in the cluster"),
             format!("{started}, so other hosts cannot reach it"),
@@ -120,7 +121,7 @@ fn unplaced_container_problem(
             format!("a second {name} runs on this host"),
             format!(
                 "{started}, so its callers do not see the data on {}",
-                format_list_up_to(data_hosts, NAMED_HOSTS_MAX)
+                format_list_up_to(data_hosts, HOSTS_IN_MESSAGE_MAX)
             ),
             "export any data written to this copy, because the other copy \
              lacks it (the volume is kept); then ",
@@ -157,7 +158,7 @@ fn unplaced_container_problem(
 /// Reports a running tool service (one meant for `docker compose run`). Only a warning: the
 /// container has Sidecar's labels, so the cluster knows about its data, and it may be a backup job
 /// that exits by itself.
-fn running_tool_problem(name: &str, what: String) -> Problem {
+fn running_tool_service_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
         .because("its Compose profile was not enabled in the last deploy")

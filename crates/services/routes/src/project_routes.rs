@@ -79,19 +79,21 @@ impl Availability {
 /// Whether a service's traffic goes to its fallbacks, the instances whose Docker health check is
 /// not passing. This requires that no instance is alive. It never applies with `SidecarBackup` or
 /// `OnUnhealthy=close`, where the health check selects the primary instance.
-pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
+pub(super) fn should_route_to_fallbacks<'a>(
+    mut instances: impl Iterator<Item = &'a Service>,
+) -> bool {
     !instances.any(|instance| {
-        let traits = &instance.traits;
-        instance.is_alive() || traits.is_backup() || traits.closes_connections()
+        let tags = &instance.tags;
+        instance.is_alive() || tags.is_backup() || tags.closes_connections_on_failure()
     })
 }
 
 /// Whether an instance that is not healthy may still get traffic on this port: it is marked as a
 /// fallback, is not draining, and does not refuse connections on the port.
-pub(super) fn accepts_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
-    instance.traits.is_fallback()
+pub(super) fn can_serve_port_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
+    instance.tags.is_fallback()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
-        && (protocol == Protocol::Udp || !instance.traits.is_refusing_port(number))
+        && (protocol == Protocol::Udp || !instance.tags.is_non_listening_port(number))
 }
 
 impl NamedService {

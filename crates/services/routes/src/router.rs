@@ -17,7 +17,9 @@ use super::{
     guest_targets::guest_targets,
     instance_address::{is_host_only, is_loopback, target_from_record},
     loopback_instances,
-    offered_ports::{Claim, InstancePorts, ServiceInstances, locality_policy, new_exclusion},
+    offered_ports::{
+        InstancePortClaim, InstancePorts, ServiceInstances, locality_policy, new_exclusion,
+    },
     port_ownership,
     port_placement::{PortClaimant, decide_placement, is_private},
     scrape_targets,
@@ -82,10 +84,10 @@ impl Router {
             addresses
                 .filter(|ip| before.is_host_local_address(*ip) != host.is_host_local_address(*ip)),
         );
-        let has_new_ways =
+        let has_new_local_ports =
             before.local_ports != host.local_ports || before.loopback_ports != host.loopback_ports;
         self.changed_addresses
-            .extend(host.address.filter(|_| has_new_ways));
+            .extend(host.address.filter(|_| has_new_local_ports));
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.changed_containers.extend(relocated.cloned());
@@ -103,11 +105,14 @@ impl Router {
 
     fn apply_home_changes(&mut self, before: &Homes) {
         let current = &self.host.homes;
-        let services = before.hosts().chain(current.hosts()).map(|(name, _)| name);
+        let services = before
+            .service_host_pairs()
+            .chain(current.service_host_pairs())
+            .map(|(name, _)| name);
         let moved = services.filter(|name| before.host_of(name) != current.host_of(name));
         self.due_names.extend(moved.map(str::to_owned));
         let tokens = current
-            .hosts()
+            .service_host_pairs()
             .map(|(name, host)| data_homes::home_token(name, host));
         self.routes.homes = Arc::new(tokens.collect());
     }
@@ -144,7 +149,7 @@ impl Router {
             names.extend(self.add_instance(instance, snapshot));
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
-        self.recompute_due_instances(&hosts, snapshot, &mut names);
+        self.recompute_stale_destinations(&hosts, snapshot, &mut names);
         for name in &names {
             if let Some(instances) = self.services.get_mut(name) {
                 instances.select_home(self.host.homes.host_of(name));
@@ -161,7 +166,7 @@ impl Router {
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
-        for key in self.preferences.due_routes(snapshot, now) {
+        for key in self.preferences.routes_to_recompute(snapshot, now) {
             match key {
                 RouteKey::ServicePort(port) => ports.insert(port),
                 RouteKey::Named(name, _) => names.insert(name),
@@ -177,7 +182,7 @@ impl Router {
         if !older.departed.ptr_eq(&snapshot.departed) {
             let lost = scrape_targets::dead_host_instances(&older)
                 .chain(scrape_targets::dead_host_instances(snapshot));
-            for instance in lost.filter(|instance| instance.traits.is_in_project()) {
+            for instance in lost.filter(|instance| instance.tags.is_in_project()) {
                 if names.insert(instance.name.clone()) {
                     self.update_scrape_targets(&instance.name, snapshot);
                 }
@@ -188,11 +193,11 @@ impl Router {
         }
         if self.is_retained_due {
             let services = self.services.values();
-            let lasting = services
+            let retained = services
                 .clone()
                 .flat_map(|instances| &instances.retained_instances);
             let former = services.flat_map(|instances| &instances.former_addresses);
-            self.routes.retained_instances = Arc::new(lasting.copied().collect());
+            self.routes.retained_instances = Arc::new(retained.copied().collect());
             self.routes.former_addresses = Arc::new(former.copied().collect());
             self.is_retained_due = false;
         }
@@ -205,7 +210,7 @@ impl Router {
     /// Recomputes the offered ports of instances whose records are unchanged, but which this host
     /// may now reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the
     /// affected services to `names`.
-    fn recompute_due_instances(
+    fn recompute_stale_destinations(
         &mut self,
         tunnel_hosts: &[&str],
         snapshot: &Snapshot,
@@ -266,9 +271,7 @@ impl Router {
         });
         let silent = snapshot.silent.get(&*service.hostname);
         offer.silence = silent.map(|host| host.stage);
-        if offer.addresses.is_empty()
-            && offer.rejected.is_empty()
-            && !service.traits.is_in_project()
+        if offer.addresses.is_empty() && offer.rejected.is_empty() && !service.tags.is_in_project()
         {
             return None;
         }
@@ -439,7 +442,7 @@ impl Router {
             self.routes.after_ramp_up.remove(&port.1);
         }
         let claimants = self.claimants.get(&port).into_iter().flatten();
-        let claims: Vec<(&str, &Vec<Claim>)> = claimants
+        let claims: Vec<(&str, &Vec<InstancePortClaim>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
         let owner = port_ownership::owning_service(
@@ -464,7 +467,7 @@ impl Router {
             // clients are refused instead of reaching a container that publishes the same port
             // number.
             let vacancy = (!claims.is_empty()).then_some(placement);
-            self.routes.set_vacancy(port, vacancy);
+            self.routes.set_vacant_port(port, vacancy);
             if vacancy.is_none() {
                 self.claimants.remove(&port);
             }
@@ -495,7 +498,7 @@ impl Router {
         // other modes the route stays, so that the proxy responds with an error.
         let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
         self.routes
-            .set_vacancy(port, is_refused.then_some(placement));
+            .set_vacant_port(port, is_refused.then_some(placement));
         let routes = self.routes.for_protocol_mut(protocol);
         if is_refused {
             routes.remove(&number);
@@ -542,7 +545,7 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
 
 /// Returns the instances that claim a port. `claims` holds the port's claims, grouped by service.
 fn claimants_of<'a>(
-    claims: &[(&str, &'a Vec<Claim>)],
+    claims: &[(&str, &'a Vec<InstancePortClaim>)],
     owner: Option<&str>,
     snapshot: &Snapshot,
 ) -> Vec<PortClaimant<'a>> {
@@ -559,7 +562,9 @@ fn claimants_of<'a>(
 }
 
 /// Returns the claims of all services.
-fn all_claims<'a>(claims: &'a [(&str, &Vec<Claim>)]) -> impl Iterator<Item = &'a Claim> {
+fn all_claims<'a>(
+    claims: &'a [(&str, &Vec<InstancePortClaim>)],
+) -> impl Iterator<Item = &'a InstancePortClaim> {
     claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 

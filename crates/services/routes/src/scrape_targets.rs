@@ -48,19 +48,19 @@ impl ScrapeTarget {
         Some(Destination {
             address: self.address?,
             tunnel: self.tunnel,
-            residence: self.residence,
+            address_ownership: self.residence,
         })
     }
 
-    fn new(instance: &Service, port: u16, way: Option<Destination>) -> Self {
+    fn new(instance: &Service, port: u16, destination: Option<Destination>) -> Self {
         Self {
             hostname: instance.hostname.clone(),
             id: instance.id.clone(),
             version: instance.version().to_owned(),
             port,
-            address: way.map(|way| way.address),
-            tunnel: way.and_then(|way| way.tunnel),
-            residence: way.and_then(|way| way.residence),
+            address: destination.map(|destination| destination.address),
+            tunnel: destination.and_then(|destination| destination.tunnel),
+            residence: destination.and_then(|destination| destination.address_ownership),
         }
     }
 }
@@ -82,11 +82,11 @@ pub(super) fn service_scrape_targets(
     let mut targets = Vec::new();
     for offer in instances
         .into_iter()
-        .flat_map(ServiceInstances::routable_offers)
+        .flat_map(ServiceInstances::routable_instance_ports)
     {
         for port in named_tcp_ports(&offer.service) {
-            let way = offer.named_destination((Protocol::Tcp, port));
-            targets.push(ScrapeTarget::new(&offer.service, port, way));
+            let destination = offer.named_destination((Protocol::Tcp, port));
+            targets.push(ScrapeTarget::new(&offer.service, port, destination));
         }
     }
     // Add the instances of dead hosts. Skip those already added above: a host that was only just
@@ -112,7 +112,7 @@ pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &
 /// Returns the TCP ports of a project's instance that stand-ins forward to.
 fn named_tcp_ports(instance: &Service) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
-        instance.traits.is_in_project()
+        instance.tags.is_in_project()
             && port.is_routed_by_name()
             && port.protocol() == Some(Protocol::Tcp)
     };

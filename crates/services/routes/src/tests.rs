@@ -49,7 +49,7 @@ pub(super) fn instance(
         proxy_mode: "tcp".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status: Status::Alive,
     }
 }
@@ -227,7 +227,7 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
         let routes = router.apply_snapshot(&snapshot);
         [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].placement.fallback_interception())
     };
-    let [direct, redirected] = [Intake::Direct, Intake::Redirected].map(Some);
+    let [direct, redirected] = [InterceptionMode::Direct, InterceptionMode::Redirected].map(Some);
     let first_redirected = [redirected, redirected, direct, redirected, direct];
     assert_eq!(
         listens(&host),
@@ -337,7 +337,7 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
             let routes = with(status);
             let owned = ExclusionReason::PortOwnedBy("old".into());
             assert_eq!(reasons(&routes), [(80, "2", owned)], "{status}");
-            assert_eq!(routes.served_routes().count(), 0);
+            assert_eq!(routes.tcp_routes_with_endpoints().count(), 0);
             let vacant = routes.by_port.get(&80);
             assert_eq!(vacant.is_none(), mode == "tcp", "{status}");
             assert!(vacant.is_none_or(|route| route.service == "old" && route.is_vacant()));

@@ -29,8 +29,8 @@ pub struct Destination {
     /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     pub tunnel: Option<TunneledPort>,
     /// For a private port on this host, identifies the container that owns the address
-    /// ([`TunnelTarget::residence`]).
-    pub residence: Option<AddressOwnership>,
+    /// ([`TunnelTarget::address_ownership`]).
+    pub address_ownership: Option<AddressOwnership>,
 }
 
 /// Port of an instance behind a tunnel.
@@ -130,7 +130,7 @@ impl From<SocketAddr> for Destination {
         Self {
             address,
             tunnel: None,
-            residence: None,
+            address_ownership: None,
         }
     }
 }
@@ -139,7 +139,7 @@ impl From<SocketAddr> for Destination {
 impl From<TunnelTarget> for Destination {
     fn from(target: TunnelTarget) -> Self {
         Self {
-            residence: target.residence,
+            address_ownership: target.residence,
             ..target.address.into()
         }
     }
@@ -186,7 +186,7 @@ impl TunnelTarget {
                     address: self.address,
                     tag: self.tag(service),
                 }),
-                residence: None,
+                address_ownership: None,
             }),
             None if !is_required => Ok(self.address.into()),
             None if has_keys => Err(ExclusionReason::NoTunnel),

@@ -93,7 +93,7 @@ impl RouteExclusion {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
             ExclusionReason::SecondCopy(home) => {
-                return data_homes::second_copy_problem(self, home);
+                return data_homes::duplicate_data_problem(self, home);
             }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };
@@ -106,6 +106,6 @@ impl RouteExclusion {
             .about(id)
             .because(&self.reason)
             .fix(remedy)
-            .run(command)
+            .with_command(command)
     }
 }

@@ -33,10 +33,10 @@ pub struct View {
 
 impl View {
     /// The only entry of `pending_steps` until the catalog writer has published its first view.
-    pub const PENDING_START: &'static str = "start";
+    pub const PENDING_STEP_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
     /// is waiting for changes from a cluster member.
-    pub const PENDING_CATALOG_SYNC: &'static str = "changes from a member";
+    pub const PENDING_STEP_CATALOG_SYNC: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {
@@ -59,7 +59,7 @@ impl View {
             routes: Arc::default(),
             host: Arc::default(),
             is_routing: false,
-            pending_steps: vec![Self::PENDING_START],
+            pending_steps: vec![Self::PENDING_STEP_START],
         }
     }
 }

@@ -9,13 +9,13 @@ use std::borrow::Cow;
 use catalog::ProxyMode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Balancing, Endpoint, Intake, PortPlacement, Route};
+use super::{Balancing, Endpoint, InterceptionMode, PortPlacement, Route};
 
 /// How the built-in proxy listens on a port when it does not use BPF steering. Do not add variants:
 /// released proxies would fail to decode them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Listen {
+enum WireListenMode {
     #[default]
     Direct,
     Redirected,
@@ -28,7 +28,7 @@ enum Listen {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct PlacementFlags {
-    listen: Listen,
+    listen: WireListenMode,
     is_private: bool,
     is_steered: bool,
     is_withheld: bool,
@@ -37,33 +37,35 @@ struct PlacementFlags {
 impl PlacementFlags {
     fn new(placement: PortPlacement, is_private: bool) -> Self {
         let listen = match placement {
-            PortPlacement::Unserved => Listen::Never,
-            PortPlacement::External => Listen::Ceded,
-            _ if placement.fallback_interception() == Some(Intake::Redirected) => {
-                Listen::Redirected
+            PortPlacement::Unserved => WireListenMode::Never,
+            PortPlacement::External => WireListenMode::Ceded,
+            _ if placement.fallback_interception() == Some(InterceptionMode::Redirected) => {
+                WireListenMode::Redirected
             }
-            _ => Listen::Direct,
+            _ => WireListenMode::Direct,
         };
         Self {
             listen,
             is_private,
-            is_steered: placement.preferred_interception() == Some(Intake::Steered),
-            is_withheld: placement.needs_builtin() && listen == Listen::Direct && !is_private,
+            is_steered: placement.preferred_interception() == Some(InterceptionMode::Steered),
+            is_withheld: placement.needs_builtin()
+                && listen == WireListenMode::Direct
+                && !is_private,
         }
     }
 
     fn placement(&self) -> PortPlacement {
         let placement = match self.listen {
-            Listen::Never => PortPlacement::Unserved,
-            Listen::Ceded => PortPlacement::External,
-            Listen::Redirected => PortPlacement::builtin(Intake::Redirected),
-            Listen::Direct if self.is_private || self.is_withheld => {
-                PortPlacement::builtin(Intake::Direct)
+            WireListenMode::Never => PortPlacement::Unserved,
+            WireListenMode::Ceded => PortPlacement::External,
+            WireListenMode::Redirected => PortPlacement::builtin(InterceptionMode::Redirected),
+            WireListenMode::Direct if self.is_private || self.is_withheld => {
+                PortPlacement::builtin(InterceptionMode::Direct)
             }
-            Listen::Direct => PortPlacement::default(),
+            WireListenMode::Direct => PortPlacement::default(),
         };
         match self.is_steered {
-            true => placement.with_steering(),
+            true => placement.with_bpf_steering(),
             false => placement,
         }
     }
@@ -93,7 +95,7 @@ struct WireRoute<'a> {
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
     silent: Cow<'a, [Endpoint]>,
     #[serde(default, skip_serializing_if = "is_default")]
-    listen: Listen,
+    listen: WireListenMode,
     #[serde(default, skip_serializing_if = "is_default")]
     is_private: bool,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -163,24 +165,25 @@ mod tests {
 
     #[test]
     fn each_placement_of_a_route_has_its_released_text() {
-        let [direct, redirected] = [Intake::Direct, Intake::Redirected].map(PortPlacement::builtin);
+        let [direct, redirected] =
+            [InterceptionMode::Direct, InterceptionMode::Redirected].map(PortPlacement::builtin);
         for (flags, placement) in [
             ("", PortPlacement::default()),
             (
                 r#","is_steered":true"#,
-                PortPlacement::default().with_steering(),
+                PortPlacement::default().with_bpf_steering(),
             ),
             (r#","is_private":true"#, direct),
             (r#","is_withheld":true"#, direct),
             (
                 r#","is_private":true,"is_steered":true"#,
-                direct.with_steering(),
+                direct.with_bpf_steering(),
             ),
             (r#","listen":"redirected""#, redirected),
             (r#","listen":"redirected","is_private":true"#, redirected),
             (
                 r#","listen":"redirected","is_steered":true"#,
-                redirected.with_steering(),
+                redirected.with_bpf_steering(),
             ),
             (r#","listen":"never""#, PortPlacement::Unserved),
             (r#","listen":"ceded""#, PortPlacement::External),
@@ -202,7 +205,7 @@ mod tests {
         for (flags, placement) in [
             (
                 r#","listen":"redirected","is_withheld":true"#,
-                PortPlacement::builtin(Intake::Redirected),
+                PortPlacement::builtin(InterceptionMode::Redirected),
             ),
             (
                 r#","listen":"never","is_steered":true"#,
@@ -221,7 +224,7 @@ mod tests {
     #[test]
     fn port_without_a_route_has_all_flags() {
         assert_eq!(
-            serde_json::to_string(&PortPlacement::default().with_steering()).unwrap(),
+            serde_json::to_string(&PortPlacement::default().with_bpf_steering()).unwrap(),
             r#"{"listen":"direct","is_private":false,"is_steered":true,"is_withheld":false}"#
         );
     }

@@ -81,8 +81,8 @@ async fn handle_request(
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallers,
 ) -> Option<()> {
-    let question = timeout(REQUEST_TIMEOUT, AgentQuery::receive(&mut container)).await;
-    let reply = match question.ok()?.ok()? {
+    let query = timeout(REQUEST_TIMEOUT, AgentQuery::receive(&mut container)).await;
+    let reply = match query.ok()?.ok()? {
         AgentQuery::Lock(request) => take_lock(request, requests_tx).await?,
         AgentQuery::MayExit { service, .. } => {
             if callers.must_keep_serving(&service).await {

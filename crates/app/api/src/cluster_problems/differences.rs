@@ -11,7 +11,7 @@ use sys::text::{format_list, truncate_list};
 use crate::schema::ClusterProblems;
 
 /// Maximum number of services named in one message.
-const SERVICES_NAMED_MAX: usize = 8;
+const SERVICES_IN_MESSAGE_MAX: usize = 8;
 
 /// Adds warnings about unfinished deploys and stopped services to `document`, skipping containers
 /// that already have a problem of their own (`is_reported`). Returns the projects whose deploy is
@@ -118,7 +118,7 @@ fn describe_revisions(statuses: &[&ServiceStatus]) -> String {
             .map(|(state, hosts)| format!("{state} on {}", format_list(hosts)));
         format!("{service} runs {}", Vec::from_iter(states).join(" and "))
     });
-    truncate_list(Vec::from_iter(sentences), SERVICES_NAMED_MAX).join("; ")
+    truncate_list(Vec::from_iter(sentences), SERVICES_IN_MESSAGE_MAX).join("; ")
 }
 
 fn not_running_warning(

@@ -14,7 +14,10 @@ use super::host_report::HostReport;
 pub(super) type HostReports<'a> = [(&'a str, &'a HostReport)];
 
 /// Whether the project of `status` no longer uses the host that reported it.
-pub(super) fn is_dropped(status: &ServiceStatus, reports: &HostReports<'_>) -> bool {
+pub(super) fn is_host_removed_from_project(
+    status: &ServiceStatus,
+    reports: &HostReports<'_>,
+) -> bool {
     let known_to = |host: &str| {
         let of_host = reports.iter().filter(|(name, _)| *name == host);
         let mut projects = of_host.flat_map(|(_, report)| &report.projects);
@@ -44,7 +47,8 @@ pub(super) fn current_statuses<'a>(
 ) -> Vec<&'a ServiceStatus> {
     let all = report.statuses.iter();
     all.filter(|status| {
-        !(is_dropped(status, reports) && has_no_running_container(status, &report.statuses))
+        !(is_host_removed_from_project(status, reports)
+            && has_no_running_container(status, &report.statuses))
     })
     .collect()
 }
@@ -53,7 +57,7 @@ pub(super) fn current_statuses<'a>(
 mod tests {
     use catalog::Timestamp;
     use deploy_state::containers::DeployedContainer;
-    use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal};
+    use deploy_state::{DeployEvent, DeployRecord, DesiredDeployState, DesiredServiceState};
 
     use super::{
         super::merge::{self, HostResponse},
@@ -66,16 +70,16 @@ mod tests {
         let mut records = ["one", "two"].map(|host| (host, DeployRecord::new("shop")));
         for (command, hosts) in history.split(' ').filter_map(|step| step.split_once(':')) {
             for (host, record) in records.iter_mut().filter(|(host, _)| hosts.contains(host)) {
-                let service = ServiceGoal {
+                let service = DesiredServiceState {
                     replicas: 1,
                     has_work: true,
-                    ..ServiceGoal::default()
+                    ..DesiredServiceState::default()
                 };
                 let services = ["web", "db"].map(|name| (name.to_owned(), service.clone()));
-                let began = DeployEvent::Began(DeployGoal {
+                let began = DeployEvent::Began(DesiredDeployState {
                     hosts: hosts.split(',').map(str::to_owned).collect(),
                     services: services.into_iter().filter(|_| *host == "two").collect(),
-                    ..DeployGoal::default()
+                    ..DesiredDeployState::default()
                 });
                 let succeeded = |covers_all_hosts| DeployEvent::Succeeded { covers_all_hosts };
                 let events = match command {

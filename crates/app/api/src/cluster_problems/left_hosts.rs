@@ -12,11 +12,11 @@ use sys::text::format_list_up_to;
 const STOP_BEFORE_LEAVE_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of hosts to report, and of services named for each.
 const HOSTS_REPORTED_MAX: usize = 16;
-const SERVICES_NAMED_MAX: usize = 4;
+const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 /// Returns one problem for each host that left with the last instances of a service. The problem
 /// clears when the host returns, its services run elsewhere, or the catalog forgets them.
-pub(super) fn left_host_problems(catalog: &Snapshot) -> Vec<Problem> {
+pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
     let mut by_name = None;
     let left = catalog.departed.values().filter(|host| !host.is_dead());
     let problems = left.filter_map(|host| {
@@ -29,7 +29,7 @@ pub(super) fn left_host_problems(catalog: &Snapshot) -> Vec<Problem> {
                 continue;
             }
             let instances = by_name
-                .get_or_insert_with(|| catalog.by_name())
+                .get_or_insert_with(|| catalog.instances_by_service_name())
                 .get(&*record.name);
             if instances
                 .into_iter()
@@ -47,15 +47,15 @@ pub(super) fn left_host_problems(catalog: &Snapshot) -> Vec<Problem> {
             .about(&host.name)
             .because(format!(
                 "it had the last instances of {}",
-                format_list_up_to(lost, SERVICES_NAMED_MAX)
+                format_list_up_to(lost, SERVICES_IN_MESSAGE_MAX)
             ))
             .fix("run `sidecar doctor` on that host, or start these services on another host")
-            .run("sidecar members")
+            .with_command("sidecar members")
         })
     });
     problems.take(HOSTS_REPORTED_MAX).collect()
 }
 
 fn has_project_or_service_port(record: &Service) -> bool {
-    record.traits.is_in_project() || record.port_list().iter().any(|port| port.service_port > 0)
+    record.tags.is_in_project() || record.port_list().iter().any(|port| port.service_port > 0)
 }

@@ -10,10 +10,10 @@ use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems listed for one host, and for the whole cluster. Failures take
 /// priority over warnings.
-pub(super) const HOST_PROBLEMS_MAX: usize = 32;
+pub(super) const PROBLEMS_PER_HOST_MAX: usize = 32;
 const CLUSTER_PROBLEMS_MAX: usize = 256;
 /// Maximum number of hosts named in one message.
-const HOSTS_NAMED_MAX: usize = 4;
+const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(super) enum HostResponse {
@@ -26,21 +26,21 @@ pub(super) enum HostResponse {
 /// Merges the hosts' responses. `answers` holds the name and response of each host, including
 /// `own_host`.
 pub(super) fn merge_reports(
-    answers: &[(String, HostResponse)],
+    responses: &[(String, HostResponse)],
     own_host: &str,
     now: Timestamp,
 ) -> ClusterProblems {
     let hosts_with = |is_wanted: fn(&HostResponse) -> bool| {
-        let hosts = answers.iter().filter(|(_, answer)| is_wanted(answer));
+        let hosts = responses.iter().filter(|(_, response)| is_wanted(response));
         Some(format_list_up_to(
             hosts.map(|(host, _)| host),
-            HOSTS_NAMED_MAX,
+            HOSTS_IN_MESSAGE_MAX,
         ))
         .filter(|hosts| !hosts.is_empty())
     };
     let (mut reports, mut running) = (Vec::new(), Vec::new());
-    for (host, answer) in answers {
-        if let HostResponse::Report(report) = answer {
+    for (host, response) in responses {
+        if let HostResponse::Report(report) = response {
             reports.push((host.as_str(), report));
             running.extend(
                 report
@@ -55,10 +55,10 @@ pub(super) fn merge_reports(
         problems: problems_of_other_hosts(&reports, own_host),
         ..ClusterProblems::default()
     };
-    if let Some(hosts) = hosts_with(|answer| matches!(answer, HostResponse::Silent)) {
+    if let Some(hosts) = hosts_with(|response| matches!(response, HostResponse::Silent)) {
         let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
             .because("their problems are not listed")
-            .run("sidecar members");
+            .with_command("sidecar members");
         document.problems.insert(0, problem.into());
     }
     let statuses = Vec::from_iter(
@@ -66,7 +66,8 @@ pub(super) fn merge_reports(
             .iter()
             .flat_map(|(_, report)| dropped_hosts::current_statuses(report, &reports)),
     );
-    let is_dropped = |status: &ServiceStatus| dropped_hosts::is_dropped(status, &reports);
+    let is_dropped =
+        |status: &ServiceStatus| dropped_hosts::is_host_removed_from_project(status, &reports);
     let is_reported = |id: &str| {
         reports
             .iter()
@@ -77,9 +78,9 @@ pub(super) fn merge_reports(
         differences::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
     releases::report_mismatches(&running, now, &mut document);
-    if let Some(hosts) = hosts_with(|answer| {
+    if let Some(hosts) = hosts_with(|response| {
         matches!(
-            answer,
+            response,
             HostResponse::Report(HostReport { releases: None, .. })
         )
     }) {
@@ -87,7 +88,7 @@ pub(super) fn merge_reports(
             "the versions deployed on {hosts} are unknown: Docker did not list them in time"
         ));
     }
-    if let Some(hosts) = hosts_with(|answer| matches!(answer, HostResponse::Unsupported)) {
+    if let Some(hosts) = hosts_with(|response| matches!(response, HostResponse::Unsupported)) {
         document.notes.push(format!(
             "older agents do not share their problems; run `sidecar doctor` on {hosts}"
         ));
@@ -102,7 +103,7 @@ fn problems_of_other_hosts(reports: &[(&str, &HostReport)], own_host: &str) -> V
     let mut merged: Vec<ClusterProblem> = Vec::new();
     for severity in [Severity::Failed, Severity::Warning] {
         for &(host, report) in reports {
-            let problems = report.problems.iter().take(HOST_PROBLEMS_MAX);
+            let problems = report.problems.iter().take(PROBLEMS_PER_HOST_MAX);
             for problem in
                 problems.filter(|problem| problem.severity == severity && !is_own(problem))
             {
@@ -135,15 +136,15 @@ mod tests {
         };
         let [everywhere, twice] =
             ["everywhere", "twice"].map(|what| Problem::warning("route", what));
-        let answers = [
+        let responses = [
             ("a", report(&[&everywhere])),
             ("b", report(&[&everywhere, &twice])),
             ("c", report(&[&Problem::failed("dns", "broken"), &twice])),
             ("frozen", HostResponse::Silent),
             ("old", HostResponse::Unsupported),
         ];
-        let answers = answers.map(|(host, answer)| (host.to_owned(), answer));
-        let document = merge_reports(&answers, "a", Timestamp::EPOCH);
+        let responses = responses.map(|(host, response)| (host.to_owned(), response));
+        let document = merge_reports(&responses, "a", Timestamp::EPOCH);
         let lines = document
             .problems
             .iter()

@@ -52,7 +52,7 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of service statuses in a host's report. Services that differ from their last
 /// deploy come first.
-const SERVICE_STATUSES_MAX: usize = 256;
+const STATUSES_PER_REPORT_MAX: usize = 256;
 /// The merged response is cached for this time multiplied by the number of hosts. As a result, the
 /// rate of queries to members does not grow with the number of clients or hosts.
 const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
@@ -102,8 +102,8 @@ impl ClusterProblemCollector {
 
     /// Returns this host's report. A problem whose details may contain a secret is reduced to its
     /// headline.
-    pub async fn local_report(&self, question: &ProblemsQuery) -> HostReport {
-        let project = question.project.as_deref();
+    pub async fn local_report(&self, query: &ProblemsQuery) -> HostReport {
+        let project = query.project.as_deref();
         let images = async {
             if project.is_some() {
                 None
@@ -111,8 +111,11 @@ impl ClusterProblemCollector {
                 self.deploys.running_images().await
             }
         };
-        let (images, statuses) =
-            tokio::join!(images, self.deploys.compare(project, DOCKER_TIMEOUT));
+        let (images, statuses) = tokio::join!(
+            images,
+            self.deploys
+                .compare_with_containers(project, DOCKER_TIMEOUT)
+        );
         let records = self.deploys.records().await;
         let releases = images.zip(statuses.as_ref()).map(|(images, statuses)| {
             images
@@ -122,15 +125,15 @@ impl ClusterProblemCollector {
         });
         let mut statuses = statuses.unwrap_or_default();
         statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
-        statuses.truncate(SERVICE_STATUSES_MAX);
+        statuses.truncate(STATUSES_PER_REPORT_MAX);
         let problems = problem::current_problems()
             .into_iter()
-            .take(question.problems.min(merge::HOST_PROBLEMS_MAX));
+            .take(query.problems.min(merge::PROBLEMS_PER_HOST_MAX));
         let conceal = |problem: Problem| match problem.headline {
             Some(_) => Audience::Anonymous
                 .redact_problem(problem)
                 .fix("to see the cause and the fix")
-                .run("sidecar doctor"),
+                .with_command("sidecar doctor"),
             None => problem,
         };
         HostReport {
@@ -150,7 +153,7 @@ impl ClusterProblemCollector {
         let (mut problems, hosts) = self.collect_reports().await;
         let catalog = self.views_rx.borrow().catalog.clone();
         problems.problems.extend(
-            left_hosts::left_host_problems(&catalog)
+            left_hosts::departed_host_problems(&catalog)
                 .into_iter()
                 .map(Into::into),
         );
@@ -168,27 +171,27 @@ impl ClusterProblemCollector {
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && member_meta::is_agent(&member.meta));
 
-        let question = ProblemsQuery {
-            problems: merge::HOST_PROBLEMS_MAX,
+        let query = ProblemsQuery {
+            problems: merge::PROBLEMS_PER_HOST_MAX,
             project: None,
         };
         let (own, others) = tokio::join!(
-            self.local_report(&question),
-            peer_query::query_members(&self.gossip, &own_name, members, &question)
+            self.local_report(&query),
+            peer_query::query_members(&self.gossip, &own_name, members, &query)
         );
-        let mut answers = vec![(own_name.clone(), HostResponse::Report(own))];
+        let mut responses = vec![(own_name.clone(), HostResponse::Report(own))];
         for (member, result) in others {
-            let answer = match result {
+            let response = match result {
                 Ok(report) => HostResponse::Report(report),
                 Err(error) if error.kind == JoinErrorKind::Unsupported => HostResponse::Unsupported,
                 Err(_) => HostResponse::Silent,
             };
-            let place = answers.partition_point(|(name, _)| *name < member.name);
-            answers.insert(place, (member.name, answer));
+            let place = responses.partition_point(|(name, _)| *name < member.name);
+            responses.insert(place, (member.name, response));
         }
         (
-            merge::merge_reports(&answers, &own_name, SystemTime::now().into()),
-            answers.len(),
+            merge::merge_reports(&responses, &own_name, SystemTime::now().into()),
+            responses.len(),
         )
     }
 
@@ -208,7 +211,7 @@ impl ClusterProblemCollector {
         };
         let (own, peers) = tokio::join!(
             self.deploys
-                .compare(Some(project), DOCKER_TIMEOUT_DURING_DEPLOY),
+                .compare_with_containers(Some(project), DOCKER_TIMEOUT_DURING_DEPLOY),
             peers
         );
         let of_peers = peers.into_iter().flat_map(|(_, report)| report.statuses);
@@ -218,7 +221,10 @@ impl ClusterProblemCollector {
     /// Returns the deploy status of all projects on this host. If a project has no running
     /// container here, its other hosts are asked whether this host was removed from the project.
     pub(crate) async fn local_deploy_statuses(&self) -> Vec<ServiceStatus> {
-        let statuses = self.deploys.compare(None, DOCKER_TIMEOUT).await;
+        let statuses = self
+            .deploys
+            .compare_with_containers(None, DOCKER_TIMEOUT)
+            .await;
         let own = HostReport {
             statuses: statuses.unwrap_or_default(),
             projects: self.deploys.project_hosts(None).await,
@@ -250,12 +256,12 @@ impl ClusterProblemCollector {
         let hosts = known.unwrap_or_default().of_last_deploy;
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && hosts.contains(&member.name));
-        let question = ProblemsQuery {
+        let query = ProblemsQuery {
             problems: 0,
             project: Some(project.to_owned()),
         };
-        let answers = peer_query::query_members(&self.gossip, &own_name, members, &question).await;
-        answers
+        let responses = peer_query::query_members(&self.gossip, &own_name, members, &query).await;
+        responses
             .into_iter()
             .filter_map(|(member, report)| Some((member.name, report.ok()?)))
             .collect()
@@ -264,13 +270,13 @@ impl ClusterProblemCollector {
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+    use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<ProblemsQuery>(gossip_messages("problems-question"));
-        assert_messages_survive::<HostReport>(gossip_messages("problems-answer"));
+        assert_messages_round_trip::<ProblemsQuery>(gossip_messages("problems-question"));
+        assert_messages_round_trip::<HostReport>(gossip_messages("problems-answer"));
     }
 }

@@ -12,7 +12,7 @@ use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 const VERSIONS_WITHOUT_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
-pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn route_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let Some(balancing) = &route.balancing else {
         return Vec::new();
     };
@@ -39,7 +39,7 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
             .fix("use Sticky=cookie");
             steps.push(lost.into());
         }
-        let instances = world
+        let instances = context
             .instances
             .iter()
             .filter(|instance| instance.name == route.service && !instance.is_gone());
@@ -70,7 +70,7 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
             ));
         }
     }
-    let instances = world.instances.iter();
+    let instances = context.instances.iter();
     let mut existing = instances
         .filter(|instance| instance.name == route.service && !instance.is_gone())
         .peekable();
@@ -86,34 +86,34 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
             "connections are closed when their instance fails, or becomes a standby",
         ));
     }
-    steps.extend(outdated_hosts_step(world));
+    steps.extend(outdated_hosts_step(context));
     steps
 }
 
 /// Like `route_steps`, for all routes of an instance's service. Also warns if the instance is a
 /// backup that gets all traffic.
-pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let mut steps = Vec::new();
-    for route in routes_of(instance, world).take(LIST_ITEMS_MAX) {
+    for route in routes_of(instance, context).take(LIST_ITEMS_MAX) {
         if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.because("no primary is healthy").into());
         }
-        steps.extend(route_steps(route, world));
+        steps.extend(route_steps(route, context));
     }
     steps
 }
 
 /// Whether the instance is a backup without traffic.
-pub(super) fn is_standby_backup(instance: &Instance, world: &ExplainContext) -> bool {
-    routes_of(instance, world).any(|route| standby_step(route, instance).is_some())
+pub(super) fn is_standby_backup(instance: &Instance, context: &ExplainContext) -> bool {
+    routes_of(instance, context).any(|route| standby_step(route, instance).is_some())
 }
 
 fn routes_of<'a>(
     instance: &Instance,
-    world: &'a ExplainContext,
+    context: &'a ExplainContext,
 ) -> impl Iterator<Item = &'a Route> {
-    world
+    context
         .routes_of(&instance.name)
         .filter(|_| !instance.is_gone())
 }
@@ -141,14 +141,14 @@ fn is_session_cookie(cookie: &str) -> bool {
     cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
-fn outdated_hosts_step(world: &ExplainContext) -> Option<Finding> {
+fn outdated_hosts_step(context: &ExplainContext) -> Option<Finding> {
     let is_older = |host: &&Host| {
         host.kind == HostKind::GoSidecar
             || VERSIONS_WITHOUT_BALANCING
                 .iter()
                 .any(|older| host.agent_version.starts_with(older))
     };
-    let older = world
+    let older = context
         .hosts
         .iter()
         .filter(|host| host.state == HostState::Alive)

@@ -13,12 +13,12 @@ use discovery::{
 };
 
 use net::{public_address::is_public, resolver::Resolver};
-use problem::{Code, Finding, Mark, Problem, shell_quote};
+use problem::{Finding, FindingStatus, Problem, ProblemCode, shell_quote};
 
 use super::{DOCTOR_COMMAND, LIST_ITEMS_MAX, parse_port, problem_to_step};
 use crate::schema::{
-    CheckFailures, CheckStatus, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
-    SourceStatus,
+    BuiltinProxyStats, CheckFailures, CheckStatus, Homes, Host, Instance, LocalStatusResponse,
+    Overview, Route, Routes, SourceStatus,
 };
 
 /// Timeout for listing the Docker daemon's containers.
@@ -33,8 +33,8 @@ pub struct ExplainContext {
     pub hosts: Vec<Host>,
     pub homes: Homes,
     pub routes: Routes,
-    pub local: Local,
-    pub proxy: Proxy,
+    pub local: LocalStatusResponse,
+    pub proxy: BuiltinProxyStats,
     /// Descriptions of the failed health checks of the selected instances on other hosts (see
     /// [`ExplainContext::select_remote_instances`]).
     pub failures: CheckFailures,
@@ -97,7 +97,7 @@ impl ExplainContext {
     /// are returned only if there are no others.
     pub(super) fn qualified_names(&self, short_name: &str) -> Vec<&str> {
         let mut instances = Vec::from_iter(&self.instances);
-        instances.retain(|instance| instance.short_name() == Some(short_name));
+        instances.retain(|instance| instance.compose_service_name() == Some(short_name));
         if !instances.iter().all(|instance| instance.is_removed()) {
             instances.retain(|instance| !instance.is_removed());
         }
@@ -159,7 +159,7 @@ impl ExplainContext {
     /// Returns the agent's "host is drained" problem, if its whole host is drained.
     pub(super) fn host_drain_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
-        problems.find(|problem| problem.code == Some(Code::HostDrained))
+        problems.find(|problem| problem.code == Some(ProblemCode::HostDrained))
     }
 
     /// Returns the agent's problem about its advertised address, if other hosts cannot connect to
@@ -170,11 +170,11 @@ impl ExplainContext {
     }
 
     /// Returns why the agent has no routes yet, if it is starting.
-    pub(super) fn startup_reason(&self) -> Option<String> {
+    pub(super) fn waiting_for_startup_reason(&self) -> Option<String> {
         let status = &self.overview.status;
-        let awaited = status.awaited.join(", ");
+        let pending = status.awaited.join(", ");
         let is_starting = !status.ready && status.staleness_warning().is_none();
-        is_starting.then(|| format!("the agent has just started and waits for: {awaited}"))
+        is_starting.then(|| format!("the agent has just started and waits for: {pending}"))
     }
 
     /// Adds to `problem` the `sidecar explain` command that asks the instance's own host.
@@ -189,12 +189,12 @@ impl ExplainContext {
         let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
         let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
             let place = format!("on {}", instance.hostname);
-            return problem.fix(place).run(command);
+            return problem.fix(place).with_command(command);
         };
         let address = SocketAddr::new(ip, self.api_port);
         let scheme = if self.is_tls { "https://" } else { "" };
         let address = shell_quote(&format!("{scheme}{address}"));
-        problem.run(format!("{command} --addr {address}"))
+        problem.with_command(format!("{command} --addr {address}"))
     }
 
     /// Returns the agent's current problems for a component (`part`) and subject, converted to
@@ -203,7 +203,7 @@ impl ExplainContext {
         &self,
         (part, subject): (&str, &str),
         step: &str,
-        state: Mark,
+        state: FindingStatus,
     ) -> Vec<Finding> {
         let problems = self.local.problems.iter();
         let problems =
@@ -221,12 +221,12 @@ impl ExplainContext {
         &self,
         part: &str,
         subject: &str,
-        plain: Problem,
+        fallback: Problem,
     ) -> Vec<Finding> {
-        let plain = Finding::from(plain);
-        let problems = self.problem_steps((part, subject), &plain.step, plain.state);
+        let fallback = Finding::from(fallback);
+        let problems = self.problem_steps((part, subject), &fallback.step, fallback.state);
         match problems.is_empty() {
-            true => vec![plain],
+            true => vec![fallback],
             false => problems,
         }
     }
@@ -234,19 +234,19 @@ impl ExplainContext {
     /// Returns the explanation steps for the status of a discovery source.
     pub(super) fn discovery_source_steps(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
         let what = source.describe(name);
-        let Some(trouble) = &source.trouble else {
+        let Some(error) = &source.trouble else {
             return vec![Finding::ok("source", what)];
         };
-        let part = SourceName::from_name(name).map_or(name, |source| source.component());
-        let plain = Problem::warning("source", what).because(trouble);
-        self.problem_steps_or_fallback(part, "", plain.run(DOCTOR_COMMAND))
+        let part = SourceName::from_name(name).map_or(name, |source| source.problem_component());
+        let fallback = Problem::warning("source", what).because(error);
+        self.problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
     }
 
     /// Returns steps for the peers that this host cannot connect to, limited to those that match
     /// `is_concerned`.
     pub(super) fn unreachable_peer_steps(
         &self,
-        state: Mark,
+        state: FindingStatus,
         is_concerned: impl Fn(&str) -> bool,
     ) -> Vec<Finding> {
         let clusters = self.local.cluster.iter();
@@ -255,8 +255,8 @@ impl ExplainContext {
         let steps = paths.flat_map(|path| {
             let (own, peer) = (&self.overview.hostname, &path.peer);
             let what = format!("{own} cannot connect to {peer} at {}", path.address);
-            let plain = Problem::failed("network", what).because(&path.reason);
-            self.problem_steps_or_fallback("network", peer, plain.run(DOCTOR_COMMAND))
+            let fallback = Problem::failed("network", what).because(&path.reason);
+            self.problem_steps_or_fallback("network", peer, fallback.with_command(DOCTOR_COMMAND))
         });
         steps.map(|step| Finding { state, ..step }).collect()
     }
@@ -268,20 +268,20 @@ impl ExplainContext {
         let problems = self.local.problems.iter().filter(|problem| {
             let texts = [&problem.subject, &problem.what, &problem.cause];
             SourceName::ALL
-                .map(SourceName::component)
+                .map(SourceName::problem_component)
                 .contains(&&*problem.part)
                 && !problem.subject.is_empty()
                 && texts.into_iter().any(|text| is_named(text))
         });
         let mut steps: Vec<Finding> = problems
-            .map(|problem| problem_to_step("remark", Mark::Warning, problem))
+            .map(|problem| problem_to_step("remark", FindingStatus::Warning, problem))
             .collect();
         for remarked in &self.local.remarks {
             let (subject, mut problems) = (&remarked.subject, self.local.problems.iter());
             let is_registered = problems.any(|problem| problem.subject == *subject);
-            for remark in &remarked.remarks {
-                if !is_registered && (is_named(subject) || is_named(remark)) {
-                    steps.push(Problem::warning("remark", subject).because(remark).into());
+            for warning in &remarked.remarks {
+                if !is_registered && (is_named(subject) || is_named(warning)) {
+                    steps.push(Problem::warning("remark", subject).because(warning).into());
                 }
             }
         }

@@ -1,47 +1,55 @@
 //! Explanation of one instance, from its container to its clients.
 
 use catalog::Status;
-use problem::{Finding, Mark, Problem, shell_quote};
+use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::pluralize;
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, balancing, explanation_from_steps, has_failed, loopback,
+    DOCTOR_COMMAND, ExplainContext, balancing, has_failed, loopback,
     plane::{self, describe_endpoint},
     port::{display_name, port_conflict_steps},
-    problem_to_step, project, rejections, unknown, unresponsive_hosts,
+    problem_to_step, project, rejections, section_from_steps, unknown, unresponsive_hosts,
 };
 use crate::{
     durations::{format_age, format_duration, format_millis},
-    schema::{CheckStatus, Endpoint, HostState, Instance, InstanceStatus, Part, Port, Transport},
+    schema::{
+        CheckStatus, Endpoint, ExplanationSection, HostState, Instance, InstanceStatus, Port,
+        Transport,
+    },
 };
 
-pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
+pub(super) fn explain(instance: &Instance, context: &ExplainContext) -> ExplanationSection {
     let mut steps = Vec::new();
-    let is_own = world.is_announced_locally(instance);
+    let is_own = context.is_announced_locally(instance);
     if is_own {
-        steps.extend(source_steps(instance, world));
-        steps.extend(world.diagnostic_steps(&[&instance.id, &instance.name]));
+        steps.extend(discovery_steps(instance, context));
+        steps.extend(context.diagnostic_steps(&[&instance.id, &instance.name]));
     }
-    steps.extend(check_steps(instance, world));
-    steps.extend([record_step(instance, world), host_step(instance, world)]);
-    steps.extend(world.unreachable_peer_steps(Mark::Failed, |peer| peer == instance.hostname));
+    steps.extend(health_check_steps(instance, context));
+    steps.extend([
+        catalog_record_step(instance, context),
+        host_step(instance, context),
+    ]);
+    steps.extend(
+        context.unreachable_peer_steps(FindingStatus::Failed, |peer| peer == instance.hostname),
+    );
     if !instance.is_gone() {
         // For a local instance, also warn about every unreachable host: clients there probably
         // cannot reach this instance.
-        steps.extend(world.unreachable_peer_steps(Mark::Warning, |_| is_own));
-        steps.extend(port_steps(instance, world));
+        steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, |_| is_own));
+        steps.extend(port_steps(instance, context));
     }
     steps.extend(project::data_home_steps(
         &instance.name,
         Some(&instance.hostname),
-        world,
+        context,
     ));
-    if project::serves_as_fallback(instance, world) {
+    if project::serves_as_fallback(instance, context) {
         for step in steps
             .iter_mut()
             .filter(|step| ["check", "record"].contains(&&*step.step))
         {
-            step.state = step.state.min(Mark::Warning);
+            step.state = step.state.min(FindingStatus::Warning);
         }
         steps.push(Finding::ok(
             "route",
@@ -59,29 +67,29 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
         }));
     } else if !has_failed(&steps) {
         let claims = instance.ports_with_service_port();
-        steps.extend(claims.flat_map(|claim| route_steps(instance, claim, world)));
-        steps.extend(project::named_route_steps(instance, world));
+        steps.extend(claims.flat_map(|claim| route_steps(instance, claim, context)));
+        steps.extend(project::named_route_steps(instance, context));
     } else {
-        steps.extend(excluded_port_steps(instance, world));
+        steps.extend(excluded_port_steps(instance, context));
     }
-    steps.extend(unresponsive_hosts::instance_steps(instance, world));
-    steps.extend(balancing::instance_steps(instance, world));
-    let mut part = explanation_from_steps(display_name(instance), steps);
+    steps.extend(unresponsive_hosts::instance_steps(instance, context));
+    steps.extend(balancing::instance_steps(instance, context));
+    let mut part = section_from_steps(display_name(instance), steps);
     // A backup that gets no traffic does not count as routed. Otherwise the service would look
     // routed even if this host cannot reach its primary instance.
-    part.routed &= !balancing::is_standby_backup(instance, world);
+    part.routed &= !balancing::is_standby_backup(instance, context);
     part
 }
 
 /// Reports whether a discovery source of this host lists the instance.
-fn source_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     if !instance.is_gone() {
-        let sources = world.local.sources.iter();
+        let sources = context.local.sources.iter();
         return sources
-            .flat_map(|(name, source)| world.discovery_source_steps(name, source))
+            .flat_map(|(name, source)| context.discovery_source_steps(name, source))
             .collect();
     }
-    let mut containers = world.containers.iter();
+    let mut containers = context.containers.iter();
     if let Some(container) = containers.find(|container| container.id == instance.id) {
         return vec![unknown::unannounced_container_step(
             container,
@@ -91,36 +99,38 @@ fn source_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let what = "the agent no longer finds this instance";
     let unlisted = Problem::failed("source", what)
         .because("its container stopped, or its entry was removed from the static file")
-        .run(kubectl_get("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()));
+        .with_command(
+            kubectl_get_command("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()),
+        );
     vec![unlisted.into()]
 }
 
 /// Returns the `kubectl` command that lists the `objects` of a pod's service; `None` for a
 /// container. It searches all namespaces, as a record does not store one.
-fn kubectl_get(objects: &str, instance: &Instance) -> Option<String> {
+fn kubectl_get_command(objects: &str, instance: &Instance) -> Option<String> {
     let label = shell_quote(&format!("ServiceName={}", instance.name));
     instance
         .is_pod()
         .then(|| format!("kubectl get {objects} --all-namespaces --selector {label}"))
 }
 
-fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
-    let Some(check) = world.health_check_of(instance) else {
+fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+    let Some(check) = context.health_check_of(instance) else {
         if instance.is_gone()
-            || world.is_announced_locally(instance)
-            || world.host(&instance.hostname).is_none()
+            || context.is_announced_locally(instance)
+            || context.host(&instance.hostname).is_none()
         {
             return Vec::new();
         }
         let what = format!("its health check runs on {}", instance.hostname);
         let elsewhere = Problem::warning("check", what);
         return vec![
-            Finding::from(world.suggest_remote_explain(instance, elsewhere)).into_passed(),
+            Finding::from(context.suggest_remote_explain(instance, elsewhere)).into_passed(),
         ];
     };
     let result = last_check_result_step(instance, check);
-    let state = result.state.max(Mark::Warning);
-    let mut steps = world.problem_steps(("check", &instance.id), "check", state);
+    let state = result.state.max(FindingStatus::Warning);
+    let mut steps = context.problem_steps(("check", &instance.id), "check", state);
     let texts = steps
         .iter()
         .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
@@ -143,7 +153,7 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Finding {
     let Some(last) = &check.last else {
         let pending = failed("has no result yet".to_owned())
             .because("the instance is new, or its check is slow");
-        return pending.run(watch).into();
+        return pending.with_command(watch).into();
     };
     let (times, ago) = (
         format_times_in_a_row(check.in_a_row),
@@ -159,14 +169,14 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Finding {
     Finding::from(match (&check.damped, last.healthy, check.status) {
         (Some(damped), ..) => failed("keeps changing its result".to_owned())
             .because(format!("{}; held back until {}", damped.rule, damped.until))
-            .run(watch),
+            .with_command(watch),
         (None, true, Status::Alive) => return Finding::from(passed).into_passed(),
         (None, true, _) => passed
             .because(format!(
                 "it must pass {}",
                 format_times_in_a_row(check.rise.into())
             ))
-            .run(watch),
+            .with_command(watch),
         (None, false, Status::Alive) => failure.into_warning(),
         (None, false, _) => failure,
     })
@@ -180,16 +190,16 @@ fn format_times_in_a_row(times: u64) -> String {
 }
 
 /// Reports the instance's catalog record, as its host announces it.
-fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
+fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding {
     let (id, hostname, status) = (&instance.id, &instance.hostname, instance.display_status());
-    let updated = format_age(&instance.updated, &world.overview.now);
+    let updated = format_age(&instance.updated, &context.overview.now);
     if instance.down {
         let down = Problem::failed("record", "it is down");
         return down.because("its host is dead").into();
     }
     let what = format!("its status is {status}, updated {updated} ago");
     let record = Problem::failed("record", what);
-    let is_own = world.is_announced_locally(instance);
+    let is_own = context.is_announced_locally(instance);
     let place = match is_own {
         true => String::new(),
         false => format!("on {hostname}"),
@@ -197,18 +207,21 @@ fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let outcome = match instance.status {
         InstanceStatus::Alive => return Finding::from(record).into_passed(),
         InstanceStatus::Draining => {
-            if let Some(drain) = world.host_drain_problem().filter(|_| is_own) {
-                return record.because(&drain.what).run(&drain.command).into();
+            if let Some(drain) = context.host_drain_problem().filter(|_| is_own) {
+                return record
+                    .because(&drain.what)
+                    .with_command(&drain.command)
+                    .into();
             }
             let drained = record.because("it was drained by a command").fix(place);
             return drained
-                .run(format!("sidecar undrain {}", shell_quote(id)))
+                .with_command(format!("sidecar undrain {}", shell_quote(id)))
                 .into();
         }
         InstanceStatus::Tombstone => {
-            return add_tombstone_cause(instance, record.fix(place), world).into();
+            return add_tombstone_cause(instance, record.fix(place), context).into();
         }
-        InstanceStatus::Unhealthy => match world.failures.get(&(hostname.clone(), id.clone())) {
+        InstanceStatus::Unhealthy => match context.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
             None => "fails".to_owned(),
         },
@@ -218,12 +231,12 @@ fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
         return record.because(format!("its check {outcome}")).into();
     }
     let record = record.because(format!("its check at {hostname} {outcome}"));
-    world.suggest_remote_explain(instance, record).into()
+    context.suggest_remote_explain(instance, record).into()
 }
 
 /// Adds a cause to the problem `record`: the reason why the catalog marks the instance as gone.
-fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainContext) -> Problem {
-    let cause = match world.host(&instance.hostname).map(|host| &host.state) {
+fn add_tombstone_cause(instance: &Instance, record: Problem, context: &ExplainContext) -> Problem {
+    let cause = match context.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
             let start = format!("docker start {}", shell_quote(&instance.id));
             let record = match instance.project {
@@ -236,7 +249,7 @@ fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainCont
             };
             return record
                 .because("it was stopped or removed; it stays listed for 3 h")
-                .run(kubectl_get("pods", instance).unwrap_or(start));
+                .with_command(kubectl_get_command("pods", instance).unwrap_or(start));
         }
         Some(HostState::Left) => "its host has left the cluster".to_owned(),
         Some(state) => format!("its host is {state}"),
@@ -245,18 +258,18 @@ fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainCont
     record.because(cause).fix("")
 }
 
-fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
+fn host_step(instance: &Instance, context: &ExplainContext) -> Finding {
     let name = &instance.hostname;
     let examine = |problem: Problem| {
         problem
             .fix(format!("check that the machine is running; on {name}"))
-            .run(DOCTOR_COMMAND)
+            .with_command(DOCTOR_COMMAND)
     };
-    let Some(host) = world.host(name) else {
+    let Some(host) = context.host(name) else {
         let what = format!("{name} is not a member of the cluster");
         // An instance's host need not be a member: a static file may name hosts without an agent,
         // and one agent may announce the pods of all Kubernetes nodes.
-        return if world.is_announced_locally(instance) {
+        return if context.is_announced_locally(instance) {
             Finding::ok("host", what + "; this host announces its services")
         } else if instance.is_pod() && !instance.is_gone() {
             Finding::ok("host", what + "; another host announces its pods")
@@ -273,15 +286,18 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     };
     let mut what = format!("{name} at {address} {verb} {}", host.state);
     if host.state == HostState::Alive {
-        return match world.unreachable_address_problem() {
-            Some(problem) if world.is_announced_locally(instance) => {
-                problem_to_step("host", Mark::Warning, problem)
+        return match context.unreachable_address_problem() {
+            Some(problem) if context.is_announced_locally(instance) => {
+                problem_to_step("host", FindingStatus::Warning, problem)
             }
             _ => Finding::ok("host", what),
         };
     }
     what.push_str(&match &host.last_heard {
-        Some(time) => format!(", last heard {} ago", format_age(time, &world.overview.now)),
+        Some(time) => format!(
+            ", last heard {} ago",
+            format_age(time, &context.overview.now)
+        ),
         None => ", its last contact is unknown".to_owned(),
     });
     Finding::from(match host.state {
@@ -297,14 +313,14 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
             Problem::failed("host", what)
                 .because("its machine or agent has stopped, or it is unreachable")
                 .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
-                .run(DOCTOR_COMMAND)
+                .with_command(DOCTOR_COMMAND)
         }
     })
 }
 
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect
 /// to it.
-fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+fn port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance
         .ports_with_service_port()
         .map(port_claim_step)
@@ -314,20 +330,20 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     steps.extend(project::named_port_steps(instance));
     // Warn about a missing tunnel only for a local instance. For a remote one, the missing tunnel
     // is already reported as the reason why its route excludes it.
-    if world.is_announced_locally(instance) && instance.lacks_tunnel() {
+    if context.is_announced_locally(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel");
-        steps.push(Finding::from(if world.overview.is_single_host() {
+        steps.push(Finding::from(if context.overview.is_single_host() {
             local
                 .fix(keys::problems::JOIN_OR_CREATE_HINT)
-                .run(keys::problems::INVITE_COMMAND)
+                .with_command(keys::problems::INVITE_COMMAND)
         } else {
             local
                 .fix(
                     "start all agents with the join line that this command \
                      prints, or publish the port with -p",
                 )
-                .run("sidecar join-token")
+                .with_command("sidecar join-token")
         }));
     }
     if steps.is_empty() {
@@ -337,23 +353,25 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
                 [] => "it has no port".to_owned(),
                 ports => format!("it has port {} without a service port", ports.join(", ")),
             });
-        steps.push(Finding::from(match kubectl_get("services", instance) {
-            Some(command) => unported.run(command),
-            None => unported.fix(
-                "start the container with the port that it listens on, such as 80: \
+        steps.push(Finding::from(
+            match kubectl_get_command("services", instance) {
+                Some(command) => unported.with_command(command),
+                None => unported.fix(
+                    "start the container with the port that it listens on, such as 80: \
                  docker run --label ServicePort_80=10080 …",
-            ),
-        }));
+                ),
+            },
+        ));
     }
-    let clusters = world.local.cluster.iter();
+    let clusters = context.local.cluster.iter();
     let reports = clusters.flat_map(|cluster| &cluster.unreachable_instances);
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
-        let plain = Problem::warning("ports", what).because(&report.reason);
-        steps.extend(world.problem_steps_or_fallback(
+        let fallback = Problem::warning("ports", what).because(&report.reason);
+        steps.extend(context.problem_steps_or_fallback(
             "services",
             &instance.id,
-            plain.run(DOCTOR_COMMAND),
+            fallback.with_command(DOCTOR_COMMAND),
         ));
     }
     steps
@@ -379,44 +397,44 @@ fn port_claim_step(claim: &Port) -> Finding {
 
 /// Reports the service ports whose routes would exclude the instance even after its other failures
 /// are fixed.
-fn excluded_port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
-    let excluded = world.routes.excluded.iter();
+fn excluded_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+    let excluded = context.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
     let own = own.filter(|exclusion| exclusion.service_port != 0);
     let steps = own.flat_map(|exclusion| {
         let port = exclusion.service_port;
-        let plain = Problem::warning("route", format!("{port} would not route to it"))
+        let fallback = Problem::warning("route", format!("{port} would not route to it"))
             .because(&exclusion.explanation)
-            .run(format!("sidecar explain {port}"));
-        world.problem_steps_or_fallback("route", &instance.id, plain)
+            .with_command(format!("sidecar explain {port}"));
+        context.problem_steps_or_fallback("route", &instance.id, fallback)
     });
     steps.collect()
 }
 
 /// Reports whether this host routes a service port to the instance.
-fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec<Finding> {
+fn route_steps(instance: &Instance, claim: &Port, context: &ExplainContext) -> Vec<Finding> {
     let port = claim.service_port;
     let routes = match claim.kind {
-        Transport::Udp => &world.routes.udp_routes,
-        _ => &world.routes.routes,
+        Transport::Udp => &context.routes.udp_routes,
+        _ => &context.routes.routes,
     };
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     if let Some(route) = routes.iter().find(|route| route.service_port == port) {
         if let Some(endpoint) = route.endpoints.iter().find(is_endpoint) {
-            let (way, total, mode) = (
+            let (destination, total, mode) = (
                 describe_endpoint(endpoint),
                 route.endpoints.len(),
                 &route.mode,
             );
             let endpoints = pluralize(total, "endpoint");
-            let what = format!("{port} routes to {way}, 1 of {endpoints}, mode {mode}");
+            let what = format!("{port} routes to {destination}, 1 of {endpoints}, mode {mode}");
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(plane::data_plane_steps(route, world));
-            steps.extend(plane::avoided_endpoint_step(route, endpoint, world));
-            steps.extend(rejections::rejection_steps(route, world));
-            steps.extend(port_conflict_steps(claim, world));
+            steps.extend(plane::data_plane_steps(route, context));
+            steps.extend(plane::last_resort_endpoint_step(route, endpoint, context));
+            steps.extend(rejections::rejection_steps(route, context));
+            steps.extend(port_conflict_steps(claim, context));
             return steps;
         }
         if let Some(standby) = balancing::standby_step(route, instance) {
@@ -425,20 +443,20 @@ fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{port} routes to nearer instances; this one is in reserve");
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(rejections::rejection_steps(route, world));
+            steps.extend(rejections::rejection_steps(route, context));
             return steps;
         }
     }
     let unrouted = Problem::failed("route", format!("{port} does not route to it"))
-        .run(format!("sidecar explain {port}"));
-    if let Some(exclusion) = world.routes.excluded.iter().find(|exclusion| {
+        .with_command(format!("sidecar explain {port}"));
+    if let Some(exclusion) = context.routes.excluded.iter().find(|exclusion| {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
-        let plain = unrouted.because(&exclusion.explanation);
-        return world.problem_steps_or_fallback("route", &instance.id, plain);
+        let fallback = unrouted.because(&exclusion.explanation);
+        return context.problem_steps_or_fallback("route", &instance.id, fallback);
     }
-    vec![Finding::from(match world.startup_reason() {
-        Some(cause) => unrouted.because(cause).run(DOCTOR_COMMAND),
+    vec![Finding::from(match context.waiting_for_startup_reason() {
+        Some(cause) => unrouted.because(cause).with_command(DOCTOR_COMMAND),
         None => {
             unrouted.because("the instance has just changed, and the agent has not routed it yet")
         }

@@ -1,6 +1,6 @@
 //! Explanation steps for the localhost ports on which `sidecar connect` offers services.
 
-use problem::{Finding, Mark};
+use problem::{Finding, FindingStatus};
 
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
@@ -42,14 +42,14 @@ pub(super) fn local_port_steps(
                 )
             }
         });
-    downgrade_if_any_served(steps.collect())
+    downgrade_failures_if_any_served(steps.collect())
 }
 
 /// Downgrades failed steps to warnings if at least one port is served.
-pub(super) fn downgrade_if_any_served(mut steps: Vec<Finding>) -> Vec<Finding> {
-    if steps.iter().any(|step| step.state != Mark::Failed) {
+pub(super) fn downgrade_failures_if_any_served(mut steps: Vec<Finding>) -> Vec<Finding> {
+    if steps.iter().any(|step| step.state != FindingStatus::Failed) {
         for step in &mut steps {
-            step.state = step.state.min(Mark::Warning);
+            step.state = step.state.min(FindingStatus::Warning);
         }
     }
     steps

@@ -25,7 +25,7 @@ mod unresponsive_hosts;
 
 use std::collections::BTreeSet;
 
-use problem::{Finding, Mark, Problem};
+use problem::{Finding, FindingStatus, Problem};
 use routes::PROXY_MODE_PROBLEM_COMPONENT;
 use sys::text::pluralize;
 
@@ -33,7 +33,7 @@ pub use self::{
     context::{DockerSettings, ExplainContext},
     rejections::rejected_clients_warning,
 };
-use crate::schema::{Explanation, Part};
+use crate::schema::{Explanation, ExplanationSection};
 
 /// Maximum number of instances to explain for one service; only the number of the others is shown.
 const INSTANCES_EXPLAINED_MAX: usize = 50;
@@ -44,26 +44,26 @@ const DOCTOR_COMMAND: &str = "sidecar doctor";
 
 /// Explains the routing of `subject`, the argument of `sidecar explain`: a service name, an
 /// instance ID or a port.
-pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
-    let selected = world.select_instances(subject);
+pub fn explain(subject: &str, context: &ExplainContext) -> Explanation {
+    let selected = context.select_instances(subject);
     let mut parts = match (selected.as_slice(), parse_port(subject)) {
-        ([], Some(port)) => vec![port::explain(port, world)],
-        ([], None) => vec![unknown::explain(subject, world)],
+        ([], Some(port)) => vec![port::explain(port, context)],
+        ([], None) => vec![unknown::explain(subject, context)],
         (selected, _) => {
             let first = selected.iter().take(INSTANCES_EXPLAINED_MAX);
             first
-                .map(|selected| instance::explain(selected, world))
+                .map(|selected| instance::explain(selected, context))
                 .collect()
         }
     };
-    if let Some(stale) = world.overview.status.staleness_warning() {
+    if let Some(stale) = context.overview.status.staleness_warning() {
         parts[0].steps.insert(0, stale.into());
     }
     if let Some(first) = selected.first() {
-        let modes = world.problem_steps(
+        let modes = context.problem_steps(
             (PROXY_MODE_PROBLEM_COMPONENT, &first.name),
             PROXY_MODE_PROBLEM_COMPONENT,
-            Mark::Warning,
+            FindingStatus::Warning,
         );
         parts[0].steps.extend(modes);
     }
@@ -71,11 +71,11 @@ pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
         let what = format!("this explanation omits {}", pluralize(more, "instance"));
         let omitted = Problem::warning("more", what)
             .fix("specify one by its ID; to list the IDs")
-            .run(format!(
+            .with_command(format!(
                 "sidecar services {}",
                 problem::shell_quote(&selected[0].name)
             ));
-        parts.push(Part {
+        parts.push(ExplanationSection {
             title: format!("{more} more"),
             routed: false,
             steps: vec![omitted.into()],
@@ -85,7 +85,7 @@ pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
     Explanation {
         subject: subject.to_owned(),
         service: names.first().copied().filter(|_| names.len() == 1).cloned(),
-        host: world.overview.hostname.clone(),
+        host: context.overview.hostname.clone(),
         routed: parts.iter().any(|part| part.routed),
         parts,
     }
@@ -97,11 +97,11 @@ fn parse_port(subject: &str) -> Option<u16> {
 
 /// Builds the explanation of one instance or port from its steps. It counts as routed if no step
 /// has failed. A problem that concerns several steps is shown once.
-fn explanation_from_steps(title: String, mut steps: Vec<Finding>) -> Part {
+fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSection {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();
     steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));
-    Part {
+    ExplanationSection {
         title,
         routed,
         steps,
@@ -109,11 +109,11 @@ fn explanation_from_steps(title: String, mut steps: Vec<Finding>) -> Part {
 }
 
 fn has_failed(steps: &[Finding]) -> bool {
-    steps.iter().any(|step| step.state == Mark::Failed)
+    steps.iter().any(|step| step.state == FindingStatus::Failed)
 }
 
 /// Converts a registered problem to an explanation step.
-fn problem_to_step(step: &str, state: Mark, problem: &Problem) -> Finding {
+fn problem_to_step(step: &str, state: FindingStatus, problem: &Problem) -> Finding {
     Finding {
         step: step.to_owned(),
         state,

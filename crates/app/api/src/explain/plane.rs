@@ -3,39 +3,39 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use drivers::kernel::KernelState;
-use problem::{Finding, Mark, Problem, shell_quote};
-use routes::{Intake, PrivatePortReason};
+use problem::{Finding, FindingStatus, Problem, shell_quote};
+use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
 
 use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, local_ports};
-use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
+use crate::schema::{DataPlaneName, Endpoint, Mode, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
-pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
-    let (plane, port) = (&world.overview.proxy.plane, route.service_port);
-    if let Some(guest) = &world.overview.guest {
+pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+    let (plane, port) = (&context.overview.proxy.plane, route.service_port);
+    if let Some(guest) = &context.overview.guest {
         return local_ports::local_port_steps(guest, &route.service, port, route.mode == Mode::Udp);
     }
-    let ip = world.overview.proxy.bind_ip;
+    let ip = context.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // Even with another data plane (such as HAProxy or Envoy), the built-in proxy serves UDP
     // routes, private routes, and any ports that the other data plane does not take.
-    let other = external_plane_error(plane, world)
+    let other = external_plane_error(plane, context)
         .filter(|_| route.mode != Mode::Udp && !needs_builtin_proxy(route));
-    let mut steps = match (proxy_port_of(route, world), other) {
-        _ if *plane == PlaneKind::None => {
+    let mut steps = match (proxy_port_of(route, context), other) {
+        _ if *plane == DataPlaneName::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
                 .fix("to serve it on this host, restart the agent with");
-            let mut steps = vec![absent.run("SIDECAR_PROXY=builtin").into()];
-            steps.extend(unpublished_port_steps(route, world));
+            let mut steps = vec![absent.with_command("SIDECAR_PROXY=builtin").into()];
+            steps.extend(unpublished_port_steps(route, context));
             steps
         }
         (Some(listener), _) if listener.listening => {
-            let way = match listener.intake {
-                Some(Intake::Steered) => ", steered by BPF",
-                Some(Intake::Redirected) => ", redirected by nf_tables",
-                Some(Intake::Direct) => ", bound to that number",
+            let interception = match listener.intake {
+                Some(InterceptionMode::Steered) => ", steered by BPF",
+                Some(InterceptionMode::Redirected) => ", redirected by nf_tables",
+                Some(InterceptionMode::Direct) => ", bound to that number",
                 None => "",
             };
             let protocol = if route.mode == Mode::Udp {
@@ -43,47 +43,48 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
             } else {
                 ""
             };
-            let what = format!("the built-in proxy listens on {at}{protocol}{way}");
+            let what = format!("the built-in proxy listens on {at}{protocol}{interception}");
             vec![Finding::ok("proxy", what)]
         }
         (Some(listener), _) => {
             let cause = listener.trouble.as_deref();
             let what = format!("the built-in proxy does not listen on {at}");
-            let plain = Problem::failed("proxy", what).because(
+            let fallback = Problem::failed("proxy", what).because(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            world.problem_steps_or_fallback(
+            context.problem_steps_or_fallback(
                 "services",
                 &port.to_string(),
-                plain.run(DOCTOR_COMMAND),
+                fallback.with_command(DOCTOR_COMMAND),
             )
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
-        (None, Some(Some(trouble))) => {
-            let plain = Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            world.problem_steps_or_fallback(
+        (None, Some(Some(error))) => {
+            let fallback =
+                Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
+            context.problem_steps_or_fallback(
                 plane.as_str(),
                 "",
-                plain.because(trouble).run(DOCTOR_COMMAND),
+                fallback.because(error).with_command(DOCTOR_COMMAND),
             )
         }
         (None, None) => {
-            let plain = Problem::failed("proxy", format!("no data plane listens on {at}"))
+            let fallback = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .because("the data plane has not applied the route yet")
                 .fix("try again in a few seconds; if the problem remains");
-            world.problem_steps_or_fallback("proxy", "", plain.run(DOCTOR_COMMAND))
+            context.problem_steps_or_fallback("proxy", "", fallback.with_command(DOCTOR_COMMAND))
         }
     };
     if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin_proxy(route) {
-        steps.extend(kernel_error_steps(world));
+        steps.extend(kernel_error_steps(context));
     }
     steps
 }
 
 /// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The warning is
 /// given in any case, as the agent cannot tell whether `haproxy-api` runs on this host.
-fn unpublished_port_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
-    let instances = world.instances.iter();
+fn unpublished_port_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+    let instances = context.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
     let ports = serving.flat_map(|instance| {
@@ -112,16 +113,16 @@ fn needs_builtin_proxy(route: &Route) -> bool {
 /// Returns the state of an external data plane (any but the built-in proxy): `None` if it serves
 /// nothing, `Some(None)` if it works, and `Some(Some(error))` if it has an error.
 fn external_plane_error<'a>(
-    plane: &PlaneKind,
-    world: &'a ExplainContext,
+    plane: &DataPlaneName,
+    context: &'a ExplainContext,
 ) -> Option<Option<&'a str>> {
-    let local = &world.local;
+    let local = &context.local;
     match (plane, &local.haproxy, &local.kernel, &local.envoy) {
-        (PlaneKind::Haproxy, Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
-        (PlaneKind::Kernel, _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
+        (DataPlaneName::Haproxy, Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
+        (DataPlaneName::Kernel, _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
             Some(kernel.trouble.as_deref())
         }
-        (PlaneKind::Envoy, .., Some(envoy)) => {
+        (DataPlaneName::Envoy, .., Some(envoy)) => {
             let absent = envoy.streams.is_empty().then_some("no Envoy is connected");
             Some(envoy.trouble.as_deref().or(absent))
         }
@@ -129,38 +130,42 @@ fn external_plane_error<'a>(
     }
 }
 
-fn proxy_port_of<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a ProxyPort> {
+fn proxy_port_of<'a>(route: &Route, context: &'a ExplainContext) -> Option<&'a ProxyPort> {
     let ports = match route.mode {
-        Mode::Udp => &world.proxy.udp_ports,
-        _ => &world.proxy.ports,
+        Mode::Udp => &context.proxy.udp_ports,
+        _ => &context.proxy.ports,
     };
     ports
         .iter()
         // Return `None` for `sidecar connect`, because its proxy's local port numbers may differ
         // from the service ports.
-        .filter(|_| world.overview.guest.is_none())
+        .filter(|_| context.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }
 
 /// Reports an error of the kernel data plane as a warning, since the port still works.
-fn kernel_error_steps(world: &ExplainContext) -> Vec<Finding> {
-    let kernel = world.local.kernel.as_ref();
-    let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
-        return world.problem_steps(("kernel", ""), "kernel", Mark::Warning);
+fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
+    let kernel = context.local.kernel.as_ref();
+    let Some(error) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
+        return context.problem_steps(("kernel", ""), "kernel", FindingStatus::Warning);
     };
-    let plain = Problem::warning(
+    let fallback = Problem::warning(
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    world.problem_steps_or_fallback("kernel", "", plain.because(trouble).run(DOCTOR_COMMAND))
+    context.problem_steps_or_fallback(
+        "kernel",
+        "",
+        fallback.because(error).with_command(DOCTOR_COMMAND),
+    )
 }
 
 /// Reports how many connections the kernel data plane has routed to each endpoint. Also reports a
 /// failing HAProxy that runs beside the built-in proxy; its template may open the same port.
-pub(super) fn kernel_and_haproxy_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();
-    let kernel = world.local.kernel.as_ref();
+    let kernel = context.local.kernel.as_ref();
     let in_kernel = kernel.and_then(|kernel| match route.mode {
         Mode::Udp => kernel.udp_ports.get(&port),
         _ => kernel.ports.get(&port),
@@ -176,12 +181,13 @@ pub(super) fn kernel_and_haproxy_steps(route: &Route, world: &ExplainContext) ->
         }
         steps.push(Finding::ok("kernel", what));
     }
-    let relayed = proxy_port_of(route, world).filter(|_| !needs_builtin_proxy(route));
-    if let (Some(Some(trouble)), Some(_)) =
-        (external_plane_error(&PlaneKind::Haproxy, world), relayed)
-    {
+    let relayed = proxy_port_of(route, context).filter(|_| !needs_builtin_proxy(route));
+    if let (Some(Some(error)), Some(_)) = (
+        external_plane_error(&DataPlaneName::Haproxy, context),
+        relayed,
+    ) {
         let what = format!("HAProxy failed, possibly because the built-in proxy uses port {port}");
-        let conflict = Problem::warning("haproxy", what).because(trouble);
+        let conflict = Problem::warning("haproxy", what).because(error);
         let remedy = format!("if your HAProxy template binds port {port}, remove that bind line");
         steps.push(conflict.fix(remedy).into());
     }
@@ -190,12 +196,12 @@ pub(super) fn kernel_and_haproxy_steps(route: &Route, world: &ExplainContext) ->
 
 /// Reports an endpoint that the built-in proxy uses only as a last resort, because connections to
 /// it failed.
-pub(super) fn avoided_endpoint_step(
+pub(super) fn last_resort_endpoint_step(
     route: &Route,
     routed: &Endpoint,
-    world: &ExplainContext,
+    context: &ExplainContext,
 ) -> Option<Finding> {
-    let listener = proxy_port_of(route, world).filter(|_| route.mode != Mode::Udp)?;
+    let listener = proxy_port_of(route, context).filter(|_| route.mode != Mode::Udp)?;
     let Endpoint { address, via, .. } = routed;
     let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided
@@ -211,7 +217,7 @@ pub(super) fn avoided_endpoint_step(
     let avoided = Problem::warning("proxy", what)
         .because(cause)
         .fix("to test, on this host");
-    Some(avoided.run(format!("nc -vz {host} {port}")).into())
+    Some(avoided.with_command(format!("nc -vz {host} {port}")).into())
 }
 
 /// Formats an endpoint's address, and its tunnel if it has one.

@@ -1,28 +1,35 @@
 //! Explanation of a service port: the instances that claim it, and its route.
 
-use problem::{Finding, Mark, Problem, shell_quote};
+use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    ExplainContext, LIST_ITEMS_MAX, balancing, explanation_from_steps, loopback,
+    ExplainContext, LIST_ITEMS_MAX, balancing, loopback,
     plane::{self, describe_endpoint},
-    rejections, unresponsive_hosts,
+    rejections, section_from_steps, unresponsive_hosts,
 };
-use crate::schema::{Endpoint, Exclusion, Instance, Part, Port, Route, RouteObstacle, Transport};
+use crate::schema::{
+    Endpoint, ExcludedInstance, ExplanationSection, Instance, Port, Route, Transport,
+    UnroutedReason,
+};
 
-pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
-    let mut routes = world.routes.routes.iter().chain(&world.routes.udp_routes);
+pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection {
+    let mut routes = context
+        .routes
+        .routes
+        .iter()
+        .chain(&context.routes.udp_routes);
     let route = routes.find(|route| route.service_port == port);
     let mut steps = route
-        .map(|route| endpoint_steps(route, world))
+        .map(|route| endpoint_steps(route, context))
         .unwrap_or_default();
-    let excluded = world.routes.excluded.iter();
+    let excluded = context.routes.excluded.iter();
     let excluded: Vec<_> = excluded
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
     let listed = excluded.iter().take(LIST_ITEMS_MAX);
-    steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, world)));
-    let claims = world.instances.iter().filter(|instance| {
+    steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, context)));
+    let claims = context.instances.iter().filter(|instance| {
         instance
             .ports_with_service_port()
             .any(|claim| claim.service_port == port)
@@ -36,27 +43,27 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
             display_name(instance),
             instance.display_status()
         );
-        let claim = Problem::warning("claim", what).run(explain_command(&instance.id));
+        let claim = Problem::warning("claim", what).with_command(explain_command(&instance.id));
         steps.push(claim.into());
     }
     if let Some(route) = route {
-        let instances = world.instances.iter();
+        let instances = context.instances.iter();
         let of_owner = instances.filter(|instance| instance.name == route.service);
         steps.extend(loopback::tunnel_step(of_owner, port));
         steps.extend(unresponsive_hosts::route_steps(route));
-        steps.extend(balancing::route_steps(route, world));
-        steps.extend(plane::data_plane_steps(route, world));
-        steps.extend(plane::kernel_and_haproxy_steps(route, world));
-        steps.extend(rejections::rejection_steps(route, world));
-        return explanation_from_steps(format!("service port {port} of {}", route.service), steps);
+        steps.extend(balancing::route_steps(route, context));
+        steps.extend(plane::data_plane_steps(route, context));
+        steps.extend(plane::kernel_and_haproxy_steps(route, context));
+        steps.extend(rejections::rejection_steps(route, context));
+        return section_from_steps(format!("service port {port} of {}", route.service), steps);
     }
     let is_left_out = |instance: &&Instance| {
         instance.is_gone() || excluded.iter().any(|other| other.id == instance.id)
     };
     let no_route = Problem::failed("route", format!("{port} has no route"));
-    let no_route = match world
-        .startup_reason()
-        .filter(|_| world.routes.routes.is_empty())
+    let no_route = match context
+        .waiting_for_startup_reason()
+        .filter(|_| context.routes.routes.is_empty())
     {
         Some(cause) => no_route.because(cause),
         None if excluded.iter().any(|exclusion| exclusion.needs_tunnel()) => {
@@ -72,42 +79,42 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
             no_route.because("no instance with this service port is Alive")
         }
         None => {
-            steps.extend(instance_port_hint(port, world));
-            steps.extend(world.diagnostic_steps(&[&port.to_string()]));
-            let claim = match world.announces_only_pods() {
+            steps.extend(instance_port_hint(port, context));
+            steps.extend(context.diagnostic_steps(&[&port.to_string()]));
+            let claim = match context.announces_only_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",
             };
             no_route
                 .because("no instance in the cluster has this service port")
                 .fix(format!("{claim}{port}; to list all services"))
-                .run("sidecar services")
+                .with_command("sidecar services")
         }
     };
     steps.push(no_route.into());
-    explanation_from_steps(format!("service port {port}"), steps)
+    section_from_steps(format!("service port {port}"), steps)
 }
 
 /// Reports the instances of other services that are left out of the routes because they use the
 /// same service port as `claim`.
-pub(super) fn port_conflict_steps(claim: &Port, world: &ExplainContext) -> Vec<Finding> {
-    let excluded = world.routes.excluded.iter();
-    let rivals = excluded.filter(|other| {
-        other.reason == RouteObstacle::PortOwned
+pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec<Finding> {
+    let excluded = context.routes.excluded.iter();
+    let conflicts = excluded.filter(|other| {
+        other.reason == UnroutedReason::PortOwned
             && other.service_port == claim.service_port
             && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
-    let listed = rivals.take(LIST_ITEMS_MAX);
+    let listed = conflicts.take(LIST_ITEMS_MAX);
     listed
-        .flat_map(|rival| exclusion_steps(rival, world))
+        .flat_map(|conflict| exclusion_steps(conflict, context))
         .collect()
 }
 
-fn exclusion_steps(exclusion: &Exclusion, world: &ExplainContext) -> Vec<Finding> {
+fn exclusion_steps(exclusion: &ExcludedInstance, context: &ExplainContext) -> Vec<Finding> {
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
-    let plain = Problem::warning("excluded", what).because(&exclusion.explanation);
-    world.problem_steps_or_fallback("route", id, plain.run(explain_command(id)))
+    let fallback = Problem::warning("excluded", what).because(&exclusion.explanation);
+    context.problem_steps_or_fallback("route", id, fallback.with_command(explain_command(id)))
 }
 
 fn explain_command(id: &str) -> String {
@@ -120,7 +127,7 @@ pub(super) fn display_name(instance: &Instance) -> String {
 }
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.
-fn endpoint_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
+fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let (port, service, mode) = (route.service_port, &route.service, &route.mode);
     let (endpoints, reserve) = (&route.endpoints, &route.reserve);
     let name = |endpoint: &Endpoint| {
@@ -132,7 +139,7 @@ fn endpoint_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let mut steps = vec![Finding::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);
     let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);
-    steps.extend(world.unreachable_peer_steps(Mark::Warning, has_endpoint));
+    steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, has_endpoint));
     if steps.len() == 1 && !reserve.is_empty() {
         let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
         let what = format!("clients of this host use the nearest {used} of {all} instances");
@@ -145,9 +152,9 @@ fn endpoint_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
 
 /// Reports an instance whose own listening port is `port`, in case the user mistook that for its
 /// service port.
-fn instance_port_hint(port: u16, world: &ExplainContext) -> Option<Finding> {
+fn instance_port_hint(port: u16, context: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
-    let mut listening = world.instances.iter().filter(listens);
+    let mut listening = context.instances.iter().filter(listens);
     let instance = listening.find(|instance| !instance.is_gone())?;
     let ports = Vec::from_iter(instance.service_ports().iter().map(u16::to_string));
     let cause = match ports.as_slice() {

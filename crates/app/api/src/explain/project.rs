@@ -2,7 +2,7 @@
 //! which the project's other services reach it by name), and the route from this host's stand-in
 //! (the container that forwards that name to other hosts).
 
-use problem::{Finding, Mark, Problem};
+use problem::{Finding, FindingStatus, Problem};
 use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     durations::format_age,
-    schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, RouteObstacle, Transport},
+    schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, Transport, UnroutedReason},
 };
 
 /// Reports the ports at which the other services of its project reach an instance.
@@ -43,18 +43,18 @@ pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
 pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
-    world: &ExplainContext,
+    context: &ExplainContext,
 ) -> Vec<Finding> {
     let mut steps = Vec::new();
-    if let Some(home) = world.homes.for_service(service) {
+    if let Some(home) = context.homes.for_service(service) {
         let what = format!(
             "its home is {} since {} ({} ago): {}",
             home.host,
             format_timestamp_millis(&home.since),
-            format_age(&home.since, &world.overview.now),
+            format_age(&home.since, &context.overview.now),
             home.reason.explanation()
         );
-        let mut instances = world.instances.iter();
+        let mut instances = context.instances.iter();
         let runs_there = instances.any(|instance| {
             instance.name == service && instance.hostname == home.host && !instance.is_gone()
         });
@@ -73,28 +73,32 @@ pub(super) fn data_home_steps(
                 .fix(departed_home_remedy(service))
                 .into(),
         });
-        steps.extend(world.problem_steps((DATA_PROBLEM_COMPONENT, ""), "data", Mark::Warning));
+        steps.extend(context.problem_steps(
+            (DATA_PROBLEM_COMPONENT, ""),
+            "data",
+            FindingStatus::Warning,
+        ));
     }
-    let mut excluded = world.routes.excluded.iter();
+    let mut excluded = context.routes.excluded.iter();
     let is_second_copy = excluded.any(|exclusion| {
-        exclusion.reason == RouteObstacle::SecondCopy
+        exclusion.reason == UnroutedReason::SecondCopy
             && exclusion.service == service
             && Some(&*exclusion.hostname) == host
     });
     let state = if is_second_copy {
-        Mark::Failed
+        FindingStatus::Failed
     } else {
-        Mark::Warning
+        FindingStatus::Warning
     };
-    steps.extend(world.problem_steps((DATA_PROBLEM_COMPONENT, service), "data", state));
-    steps.extend(world.problem_steps(("compose", service), "data", Mark::Warning));
+    steps.extend(context.problem_steps((DATA_PROBLEM_COMPONENT, service), "data", state));
+    steps.extend(context.problem_steps(("compose", service), "data", FindingStatus::Warning));
     steps
 }
 
 /// Whether the instance gets connections under its Compose service name although its health check
 /// does not pass. That happens while the service has no healthy instance.
-pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) -> bool {
-    let routes = world.routes.named_routes.iter();
+pub(super) fn serves_as_fallback(instance: &Instance, context: &ExplainContext) -> bool {
+    let routes = context.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
     matches!(
         instance.status,
@@ -105,15 +109,15 @@ pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) ->
 
 /// Reports whether this host routes to the instance's named ports (those that its Compose project
 /// reaches by service name).
-pub(super) fn named_route_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let ports = instance.named_ports().take(LIST_ITEMS_MAX);
     let mut steps =
-        Vec::from_iter(ports.flat_map(|port| steps_for_named_port(instance, port, world)));
+        Vec::from_iter(ports.flat_map(|port| steps_for_named_port(instance, port, context)));
     if steps.is_empty() {
         return steps;
     }
-    let stand_in = world.proxy.stand_ins.get(&instance.name);
-    if let (Some(guest), None) = (&world.overview.guest, stand_in) {
+    let stand_in = context.proxy.stand_ins.get(&instance.name);
+    if let (Some(guest), None) = (&context.overview.guest, stand_in) {
         let ports = instance.named_ports().take(LIST_ITEMS_MAX);
         let served = |port: &Port| {
             local_ports::local_port_steps(
@@ -123,12 +127,12 @@ pub(super) fn named_route_steps(instance: &Instance, world: &ExplainContext) -> 
                 port.kind == Transport::Udp,
             )
         };
-        steps.extend(local_ports::downgrade_if_any_served(
+        steps.extend(local_ports::downgrade_failures_if_any_served(
             ports.flat_map(served).collect(),
         ));
         return steps;
     }
-    steps.extend(world.problem_steps(("compose", ""), "stand-in", Mark::Failed));
+    steps.extend(context.problem_steps(("compose", ""), "stand-in", FindingStatus::Failed));
     steps.push(match stand_in {
         Some(ports) => Finding::ok(
             "stand-in",
@@ -151,11 +155,15 @@ pub(super) fn named_route_steps(instance: &Instance, world: &ExplainContext) -> 
     steps
 }
 
-fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Finding> {
+fn steps_for_named_port(
+    instance: &Instance,
+    port: &Port,
+    context: &ExplainContext,
+) -> Vec<Finding> {
     let address = format_named_port(instance, port);
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
-    let route = world.routes.named_routes.iter().find(|route| {
+    let route = context.routes.named_routes.iter().find(|route| {
         route.service == instance.name
             && route.service_port == port.port
             && (route.mode == Mode::Udp) == (port.kind == Transport::Udp)
@@ -169,7 +177,7 @@ fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext
                 route.mode
             );
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(wrong_mode_step(route, world));
+            steps.extend(non_http_clients_step(route, context));
             return steps;
         }
         if let Some(standby) = balancing::standby_step(route, instance) {
@@ -181,23 +189,23 @@ fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext
         }
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
-    let unrouted = unrouted.because(world.startup_reason().unwrap_or_default());
-    world.problem_steps_or_fallback("route", &instance.id, unrouted.run(DOCTOR_COMMAND))
+    let unrouted = unrouted.because(context.waiting_for_startup_reason().unwrap_or_default());
+    context.problem_steps_or_fallback("route", &instance.id, unrouted.with_command(DOCTOR_COMMAND))
 }
 
 /// Warns if a route is in `http` mode, but the clients that use it through this host's stand-in do
 /// not seem to speak HTTP.
-fn wrong_mode_step(route: &Route, world: &ExplainContext) -> Option<Finding> {
-    let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
+fn non_http_clients_step(route: &Route, context: &ExplainContext) -> Option<Finding> {
+    let mut ports = context.proxy.stand_ins.get(&route.service)?.iter();
     let port =
         ports.find(|port| port.service_port == route.service_port && port.mode == route.mode)?;
     let fix = "deploy it without `http: true` or --http";
-    rejections::wrong_mode_warning(route, port, fix).map(Finding::from)
+    rejections::non_http_clients_warning(route, port, fix).map(Finding::from)
 }
 
 /// Formats a named port as `db:5432` or `dns:53/udp`.
 fn format_named_port(instance: &Instance, port: &Port) -> String {
-    let service = instance.short_name().unwrap_or_default();
+    let service = instance.compose_service_name().unwrap_or_default();
     let suffix = if port.kind == Transport::Udp {
         "/udp"
     } else {

@@ -8,10 +8,10 @@ use proxy::client_acl::PRIVATE_CLIENTS_SETTING;
 use sys::text::pluralize;
 
 use super::ExplainContext;
-use crate::schema::{Mode, Proxy, ProxyPort, Route};
+use crate::schema::{BuiltinProxyStats, Mode, ProxyPort, Route};
 
 /// Returns a warning about the latest clients that the proxy has rejected on a private route.
-pub fn rejected_clients_warning(route: &Route, proxy: &Proxy) -> Option<Problem> {
+pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Option<Problem> {
     let (ports, protocol) = match route.mode {
         Mode::Udp => (&proxy.udp_ports, "UDP port"),
         _ => (&proxy.ports, "port"),
@@ -26,27 +26,31 @@ pub fn rejected_clients_warning(route: &Route, proxy: &Proxy) -> Option<Problem>
         clients.join(", "),
         port.refused_total
     );
-    let refusal = Problem::warning("clients", what)
+    let warning = Problem::warning("clients", what)
         .because("a private service accepts only this host and its containers")
         .fix("to allow them, add their addresses, network or interface to this setting, and restart the agent")
-        .run(format!("{PRIVATE_CLIENTS_SETTING}={}", clients.join(",")));
-    Some(refusal)
+        .with_command(format!("{PRIVATE_CLIENTS_SETTING}={}", clients.join(",")));
+    Some(warning)
 }
 
 /// Reports the clients that the proxy has refused at the service port of a route.
-pub(super) fn rejection_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
-    let mut ports = world.proxy.ports.iter();
+pub(super) fn rejection_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+    let mut ports = context.proxy.ports.iter();
     let port = ports.find(|port| port.service_port == route.service_port);
     let protocol =
-        port.and_then(|port| wrong_mode_warning(route, port, "set the label ProxyMode=tcp"));
-    let problems = rejected_clients_warning(route, &world.proxy).into_iter();
+        port.and_then(|port| non_http_clients_warning(route, port, "set the label ProxyMode=tcp"));
+    let problems = rejected_clients_warning(route, &context.proxy).into_iter();
     problems.chain(protocol).map(Finding::from).collect()
 }
 
 /// Returns a warning if the proxy's own error responses on `port` suggest that the service needs
 /// `tcp` mode; `fix` says how to select that mode. The agent does not list this among its problems,
 /// since any stray client can cause such errors.
-pub(super) fn wrong_mode_warning(route: &Route, port: &ProxyPort, fix: &str) -> Option<Problem> {
+pub(super) fn non_http_clients_warning(
+    route: &Route,
+    port: &ProxyPort,
+    fix: &str,
+) -> Option<Problem> {
     if !matches!(route.mode, Mode::Http | Mode::Ws) {
         return None;
     }
@@ -99,7 +103,7 @@ mod tests {
         ] {
             let route = from_value(json!({"service": "cache", "mode": mode})).unwrap();
             let port = from_value(json!({"requests_total": requests, "own_answers": own_answers}));
-            let warning = wrong_mode_warning(&route, &port.unwrap(), "change it");
+            let warning = non_http_clients_warning(&route, &port.unwrap(), "change it");
             let expected = expected.map(|service| format!("if cache {service}, change it"));
             assert_eq!(
                 warning.and_then(|warning| Finding::from(warning).fix),
@@ -116,7 +120,7 @@ mod tests {
             "ports": [{"service_port": 53, "last_refused": "10.8.0.2"}],
             "udp_ports": [{"service_port": 53, "last_refused": "10.8.0.4", "refused_earlier": ["10.8.0.3"]}],
         }));
-        let proxy: Proxy = proxy.unwrap();
+        let proxy: BuiltinProxyStats = proxy.unwrap();
         for (mode, private, clients) in [
             ("tcp", true, Some("10.8.0.2")),
             ("udp", true, Some("10.8.0.3,10.8.0.4")),

@@ -87,9 +87,9 @@ fn world() -> ExplainContext {
 
 fn line(step: &Finding) -> String {
     let sign = match step.state {
-        Mark::Ok => "✓",
-        Mark::Warning => "!",
-        Mark::Failed => "✗",
+        FindingStatus::Ok => "✓",
+        FindingStatus::Warning => "!",
+        FindingStatus::Failed => "✗",
     };
     let cause = step.cause.iter().map(|cause| format!(": {cause}"));
     let fix = step.fix.iter().map(|fix| format!(" → {fix}"));
@@ -113,7 +113,7 @@ fn explained(subject: &str, world: &ExplainContext) -> String {
 #[test]
 fn short_name_finds_the_service_of_one_project_or_lists_the_candidates() {
     let of = |project: &str, status| Instance {
-        project: Some(crate::schema::ProjectPart {
+        project: Some(crate::schema::InstanceProject {
             name: project.to_owned(),
             ..Default::default()
         }),
@@ -335,7 +335,7 @@ fn unannounced_containers_are_explained() {
         absence: cause.map(|cause| {
             let what = format!("container {name} ({id}) is not announced");
             let absence = Problem::failed("docker", what).because(cause);
-            absence.run(format!("docker start {name}"))
+            absence.with_command(format!("docker start {name}"))
         }),
     };
     let exited = "it is not running: Exited (1) 3 minutes ago";
@@ -384,7 +384,7 @@ fn problems_of_the_data_plane_are_explained() {
     far.proxy.ports[0].endpoints[0].connect_failures = 3;
     let explanation = explain("aaaa1111", &far);
     let avoided = explanation.parts[0].steps.last().unwrap();
-    assert_eq!(avoided.state, Mark::Warning);
+    assert_eq!(avoided.state, FindingStatus::Warning);
     assert!(explanation.routed);
     let mut young = world();
     young.overview.status.ready = false;
@@ -419,7 +419,10 @@ fn problems_of_the_register_replace_plain_causes() {
     let mut world = world();
     let problem = |part, subject: &str, what: &str| {
         let problem = Problem::failed(part, what).about(subject);
-        problem.because("status 503").fix("repair it").run("true")
+        problem
+            .because("status 503")
+            .fix("repair it")
+            .with_command("true")
     };
     world.local.sources.get_mut("docker").unwrap().trouble = Some("denied".to_owned());
     world.local.cluster = read(json!({
@@ -497,7 +500,7 @@ fn misspelt_name_label_comes_first() {
     let typo = Problem::warning("docker", "container shop-1 has the label ServiceNam=basket");
     let typo = typo
         .about("shop-1 (7777)")
-        .run("docker run -l ServiceName=basket shop");
+        .with_command("docker run -l ServiceName=basket shop");
     world.local.problems = vec![typo];
     expect![[r#"
         "basket": not routed on web-01

@@ -5,46 +5,45 @@ use std::collections::BTreeSet;
 
 use catalog::GuestScope;
 use discovery::docker::ContainerDiagnosis;
-use problem::{Finding, Mark, Problem, shell_quote};
+use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::{format_list_up_to, suggest::similar_names};
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, explanation_from_steps, problem_to_step,
-    project,
+    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, problem_to_step, project, section_from_steps,
 };
-use crate::schema::Part;
+use crate::schema::ExplanationSection;
 
-pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
-    if let Some(ambiguous) = ambiguous_subject_problem(subject, world) {
-        return explanation_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
+pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSection {
+    if let Some(ambiguous) = ambiguous_subject_problem(subject, context) {
+        return section_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
     }
     let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
-    let containers = world
+    let containers = context
         .containers
         .iter()
         .filter(is_meant)
         .take(LIST_ITEMS_MAX);
-    let mut steps = world.diagnostic_steps(&[subject]);
+    let mut steps = context.diagnostic_steps(&[subject]);
     // Order the steps: first the containers with a reason for not being announced, then the
     // discovery diagnostics, then the containers that should be announced (the diagnostics say more
     // about those).
     let (absent, present): (Vec<_>, Vec<_>) = containers
         .map(|related| unannounced_container_step(related, subject))
-        .partition(|step| step.state == Mark::Failed);
+        .partition(|step| step.state == FindingStatus::Failed);
     let is_container = !absent.is_empty() || !present.is_empty();
     steps.splice(0..0, absent);
     steps.extend(present);
     let is_explained = !steps.is_empty();
-    let sources = world.local.sources.iter();
+    let sources = context.local.sources.iter();
     let sources = sources.filter(|(_, source)| source.trouble.is_some());
-    steps.extend(sources.flat_map(|(name, source)| world.discovery_source_steps(name, source)));
-    let mut names = Vec::from_iter(world.instances.iter().map(|instance| &*instance.name));
+    steps.extend(sources.flat_map(|(name, source)| context.discovery_source_steps(name, source)));
+    let mut names = Vec::from_iter(context.instances.iter().map(|instance| &*instance.name));
     names.sort_unstable();
     names.dedup();
     let record = Problem::failed("record", "no host in the cluster announces it");
-    let only = world
+    let only = context
         .overview
         .guest
         .as_ref()
@@ -64,39 +63,39 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
         {
             Problem::failed("record", "this guest does not see it")
                 .because("no project that its invitation allows runs this service")
-                .run("sidecar services")
+                .with_command("sidecar services")
         }
         [] if only.is_some() => record
             .because("no service has a similar name")
-            .run("sidecar services"),
+            .with_command("sidecar services"),
         similar if is_container || (is_explained && similar.is_empty()) => {
             record.because("no service has exactly this name")
         }
-        similar if is_in_known_project(subject, world) => {
+        similar if is_in_known_project(subject, context) => {
             let similar =
                 (!similar.is_empty()).then(|| format!("similar names: {}", similar.join(", ")));
             record
                 .because(similar.unwrap_or_default())
                 .fix("if its project has this service, place it on a host, and deploy again")
         }
-        [] if world.local.sources.is_empty() => record
+        [] if context.local.sources.is_empty() => record
             .because("no service has a similar name, and this host has no discovery source")
-            .run(DOCTOR_COMMAND),
+            .with_command(DOCTOR_COMMAND),
         [] => record
             .because("no service has a similar name")
             .fix("check that the container runs and has the labels of a service")
-            .run(match world.announces_only_pods() {
+            .with_command(match context.announces_only_pods() {
                 true => "kubectl get pods --all-namespaces --label-columns ServiceName",
                 false => "docker ps",
             }),
         similar => record
             .because(format!("similar names: {}", similar.join(", ")))
-            .run(format!("sidecar explain {}", shell_quote(similar[0]))),
+            .with_command(format!("sidecar explain {}", shell_quote(similar[0]))),
     };
     steps.push(record.into());
     // Also suggest services from the table of data homes (the hosts that hold a stateful service's
     // data): an entry there remains after the service's instances are gone.
-    let services = world.homes.homes.iter().map(|home| &*home.service);
+    let services = context.homes.homes.iter().map(|home| &*home.service);
     let is_short_name = |service: &&str| {
         service
             .rsplit_once('/')
@@ -107,13 +106,13 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
         .chain(services.filter(is_short_name))
         .take(LIST_ITEMS_MAX)
     {
-        steps.extend(project::data_home_steps(service, None, world));
+        steps.extend(project::data_home_steps(service, None, context));
     }
-    explanation_from_steps(format!("{subject:?}"), steps)
+    section_from_steps(format!("{subject:?}"), steps)
 }
 
-fn is_in_known_project(subject: &str, world: &ExplainContext) -> bool {
-    let mut projects = world
+fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {
+    let mut projects = context
         .instances
         .iter()
         .flat_map(|instance| &instance.project);
@@ -124,13 +123,13 @@ fn is_in_known_project(subject: &str, world: &ExplainContext) -> bool {
 
 /// Lists the services that `subject` may mean, if it names a project, or a service of several
 /// projects.
-fn ambiguous_subject_problem(subject: &str, world: &ExplainContext) -> Option<Problem> {
+fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
-        world.qualified_names(subject),
+        context.qualified_names(subject),
         "several projects have this service",
     );
     if names.is_empty() {
-        let instances = world.instances.iter();
+        let instances = context.instances.iter();
         let of_project = instances.filter(|instance| {
             instance
                 .project
@@ -144,7 +143,11 @@ fn ambiguous_subject_problem(subject: &str, world: &ExplainContext) -> Option<Pr
     }
     let command = format!("sidecar explain {}", shell_quote(names.first()?));
     let problem = Problem::failed("name", fault).because(format_list_up_to(&names, LIST_ITEMS_MAX));
-    Some(problem.fix("specify one, for example").run(command))
+    Some(
+        problem
+            .fix("specify one, for example")
+            .with_command(command),
+    )
 }
 
 /// Explains why a container of this host is not announced under the expected name.
@@ -154,14 +157,14 @@ pub(super) fn unannounced_container_step(
 ) -> Finding {
     let (name, id, service) = (&container.name, &container.id, &container.service);
     if let Some(absence) = &container.absence {
-        return problem_to_step("source", Mark::Failed, absence);
+        return problem_to_step("source", FindingStatus::Failed, absence);
     }
     let what = format!("container {name} ({id}) is running with the service name {service}");
     let running = Problem::warning("source", what);
     Finding::from(match service == expected {
         true => running
             .because("the agent ignores it, or has not discovered it yet")
-            .run(DOCTOR_COMMAND),
-        false => running.run(format!("sidecar explain {}", shell_quote(service))),
+            .with_command(DOCTOR_COMMAND),
+        false => running.with_command(format!("sidecar explain {}", shell_quote(service))),
     })
 }

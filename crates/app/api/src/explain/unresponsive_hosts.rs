@@ -1,6 +1,6 @@
 //! Explanation steps for instances that stay in their routes while their host is unresponsive.
 
-use catalog::SILENCE_GRACE;
+use catalog::SILENT_HOST_GRACE_PERIOD;
 use problem::{Finding, Problem};
 
 use super::{ExplainContext, LIST_ITEMS_MAX};
@@ -13,10 +13,10 @@ pub(super) fn route_steps(route: &Route) -> impl Iterator<Item = Finding> {
 }
 
 /// Reports the routes that keep an instance although its host is unresponsive.
-pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
-    let routes = world.routes_of(&instance.name);
+    let routes = context.routes_of(&instance.name);
     let steps = routes.filter_map(|route| {
         Some(unresponsive_host_step(
             route,
@@ -36,7 +36,7 @@ fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoin
     } else {
         "sessions"
     };
-    let (port, grace) = (route.service_port, SILENCE_GRACE.as_secs());
+    let (port, grace) = (route.service_port, SILENT_HOST_GRACE_PERIOD.as_secs());
     Problem::warning(
         "route",
         format!("{who} of {port} wait for {id} at {hostname}"),
@@ -44,6 +44,6 @@ fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoin
     .because(format!(
         "that host does not respond; it has {grace} s to return after it was declared dead"
     ))
-    .run("sidecar members")
+    .with_command("sidecar members")
     .into()
 }

@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::response::{error, with_header};
-use crate::{api_tokens::Tokens, audience::Audience, schema::CommandAccess};
+use crate::{api_tokens::ApiTokens, audience::Audience, schema::CommandAccess};
 use net::{api_alias::is_api_alias, public_address::is_public};
 use sys::log::log_limiter::LogLimiter;
 
@@ -85,7 +85,7 @@ fn may_be_public(client: Option<ClientAddresses>) -> bool {
 /// The rules that decide which clients may use which parts of the API.
 #[derive(Debug)]
 pub struct AccessPolicy {
-    tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
+    tokens_rx: Option<watch::Receiver<Arc<ApiTokens>>>,
     token_reads: bool,
     closed_to_public: bool,
     names: Vec<String>,
@@ -152,7 +152,7 @@ impl AccessPolicy {
     /// `names` are the accepted values of the `Host` header; `*.NAME` matches all names below
     /// `NAME`. Without `tokens_rx`, no token is ever accepted.
     pub fn new(
-        tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
+        tokens_rx: Option<watch::Receiver<Arc<ApiTokens>>>,
         token_reads: bool,
         names: Vec<String>,
     ) -> Self {
@@ -303,7 +303,7 @@ impl AccessPolicy {
             return Ok(());
         }
         if permission == Permission::Change
-            && is_home_or_lock_path(head.uri.path())
+            && is_home_lock_or_hold_path(head.uri.path())
             && is_forwarded(&head.headers)
         {
             return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
@@ -329,7 +329,7 @@ impl AccessPolicy {
         };
         let text = host.to_str().unwrap_or_default();
         let is_own_name = hosts.next().is_none()
-            && parse_host(text).is_some_and(|host| self.names_this_host(host));
+            && parse_host(text).is_some_and(|host| self.is_own_host_header(host));
         if is_own_name {
             return Ok(());
         }
@@ -338,7 +338,7 @@ impl AccessPolicy {
         ))
     }
 
-    fn names_this_host(&self, host: HostHeader<'_>) -> bool {
+    fn is_own_host_header(&self, host: HostHeader<'_>) -> bool {
         let HostHeader::Name(name) = host else {
             return true;
         };
@@ -400,7 +400,7 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
 }
 
 /// Returns `true` for the paths that change data homes, deploy locks or traffic holds.
-fn is_home_or_lock_path(path: &str) -> bool {
+fn is_home_lock_or_hold_path(path: &str) -> bool {
     path.starts_with("/api/v2/homes/")
         || path.starts_with("/api/v2/turns/")
         || path.starts_with("/api/v2/holds/")

@@ -18,7 +18,7 @@ use catalog::{Snapshot, Status};
 use tokio::sync::oneshot;
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     open_connections::await_connections_closed,
     query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
@@ -45,7 +45,7 @@ const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// handler.
 const CONFIRMATION_WAIT_SLACK: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
-const HOSTS_NAMED_MAX: usize = 3;
+const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
 /// API version of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(super) struct DrainCommand {
 /// Executes an authorised drain or undrain command and returns the response.
 pub(super) async fn handle_drain(
     handler: &RequestHandler,
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     command: DrainCommand,
     head: &Parts,
 ) -> HandlerResult {
@@ -91,7 +91,7 @@ pub(super) async fn handle_drain(
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = DrainRequest {
         id: id.clone(),
-        order: match command.undrain {
+        operation: match command.undrain {
             true => DrainOperation::Undrain,
             false => DrainOperation::Drain { timeout },
         },
@@ -110,7 +110,7 @@ pub(super) async fn handle_drain(
         return reject(StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping");
     };
     let DrainOutcome::Done {
-        done,
+        result: done,
         drains_revision: kept,
         applied_rx,
     } = outcome
@@ -165,7 +165,7 @@ async fn await_no_connections(api: &Api, id: &str, within: Duration) -> Option<u
 
 /// Waits until this revision of the drain state is saved to disk. Returns `false` if saving fails
 /// or takes too long.
-pub(super) async fn await_drains_saved(member: &MemberCommands, revision: u64) -> bool {
+pub(super) async fn await_drains_saved(member: &AgentCommandChannels, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);
     let written = tokio::time::timeout(DRAIN_SAVE_TIMEOUT, written).await;
@@ -185,13 +185,13 @@ fn drain_response_body(
     applied: Option<AckResult>,
     connections: Option<usize>,
 ) -> String {
-    schema::encode(&schema::Commanded {
+    schema::encode(&schema::DrainResponse {
         id,
         name: done.name.clone(),
         hostname: done.hostname.clone(),
         status: done.status.into(),
         until: done.until,
-        applied: applied.map(|applied| schema::Applied {
+        applied: applied.map(|applied| schema::HostAcknowledgements {
             confirmed: applied.confirmed_hosts().cloned().collect(),
             unconfirmed: applied.unconfirmed,
             not_asked: applied.not_asked,
@@ -209,14 +209,14 @@ fn one_off_container_result(
     name: String,
     hostname: String,
     waits: bool,
-) -> schema::Commanded {
-    schema::Commanded {
+) -> schema::DrainResponse {
+    schema::DrainResponse {
         id,
         name,
         hostname,
         status: InstanceStatus::Unknown,
         until: None,
-        applied: waits.then(schema::Applied::default),
+        applied: waits.then(schema::HostAcknowledgements::default),
         host_drained: false,
         one_off: true,
         connections: None,
@@ -234,7 +234,7 @@ fn not_found_message(snapshot: &Snapshot, id: &str) -> String {
                 .is_some_and(|record| !record.is_tombstone())
         })
         .map(|host| &*host.name)
-        .take(HOSTS_NAMED_MAX)
+        .take(HOSTS_IN_MESSAGE_MAX)
         .collect();
     if elsewhere.is_empty() {
         return format!("no instance \"{id}\" on this host, {own}, nor on any other");

@@ -6,16 +6,16 @@ use cluster_state::locks::{self, HolderRequest};
 use tokio::sync::oneshot;
 
 use super::{
-    MemberCommands,
+    AgentCommandChannels,
     host_drain::reject_as_stopping,
     query::QueryParameters,
     response::{HandlerResult, json},
 };
-use crate::schema::{Turn, TurnOutcome, encode};
+use crate::schema::{DeployLockOutcome, DeployLockResponse, encode};
 
 /// Makes one attempt to acquire the deploy lock. Repeating the request renews it.
 pub(super) async fn handle_acquire(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -31,18 +31,18 @@ pub(super) async fn handle_acquire(
         .await
         .or_else(|_| reject_as_stopping())?;
     Ok(match outcome_rx.await.or_else(|_| reject_as_stopping())? {
-        locks::LockOutcome::Granted(_) => lock_response(TurnOutcome::Granted, None),
+        locks::LockOutcome::Granted(_) => lock_response(DeployLockOutcome::Granted, None),
         locks::LockOutcome::Held(problem) => {
-            lock_response(TurnOutcome::Held, Some(problem.to_string()))
+            lock_response(DeployLockOutcome::Held, Some(problem.to_string()))
         }
         locks::LockOutcome::Failed(problem) => {
-            lock_response(TurnOutcome::Failed, Some(problem.to_string()))
+            lock_response(DeployLockOutcome::Failed, Some(problem.to_string()))
         }
     })
 }
 
 pub(super) async fn handle_release(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -53,9 +53,9 @@ pub(super) async fn handle_release(
         .send(request)
         .await
         .or_else(|_| reject_as_stopping())?;
-    Ok(lock_response(TurnOutcome::Ended, None))
+    Ok(lock_response(DeployLockOutcome::Ended, None))
 }
 
-fn lock_response(outcome: TurnOutcome, reason: Option<String>) -> axum::response::Response {
-    json(encode(&Turn { outcome, reason }))
+fn lock_response(outcome: DeployLockOutcome, reason: Option<String>) -> axum::response::Response {
+    json(encode(&DeployLockResponse { outcome, reason }))
 }

@@ -19,7 +19,7 @@ pub struct EnvoyV1Settings {
     pub use_hostnames: bool,
     /// The replacement address for instances that point at the agent's own API, so that proxied
     /// clients do not count as local.
-    pub entrance: ApiAlias,
+    pub api_alias: ApiAlias,
 }
 
 /// Returns the JSON list of a service's instances at one service port; `None` unless `service` has
@@ -46,11 +46,11 @@ pub(super) fn registration_json(
     }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
-    let is_api = settings.entrance.api_matcher(routes.host);
+    let is_api = settings.api_alias.api_matcher(routes.host);
     let hosts = endpoints.into_iter().map(|endpoint| {
         let record = snapshot.service(&endpoint.hostname, &endpoint.id);
         let address = if is_api(endpoint.address) {
-            settings.entrance.address.ip().to_string()
+            settings.api_alias.address.ip().to_string()
         } else if settings.use_hostnames {
             endpoint.hostname.clone()
         } else {
@@ -117,7 +117,7 @@ pub(super) fn listeners_json(routes: &Routes, settings: EnvoyV1Settings) -> Stri
 
 fn routes_by_name(routes: &Routes) -> Vec<(String, u16, &Arc<Route>)> {
     let mut routes_by_name: Vec<_> = routes
-        .served_routes()
+        .tcp_routes_with_endpoints()
         .map(|(port, route)| (format!("{}:{port}", route.service), port, route))
         .collect();
     routes_by_name.sort_by(|a, b| a.0.cmp(&b.0));
@@ -144,7 +144,7 @@ mod tests {
     const SETTINGS: EnvoyV1Settings = EnvoyV1Settings {
         bind: IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168)),
         use_hostnames: false,
-        entrance: ApiAlias::new(
+        api_alias: ApiAlias::new(
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7777),
             7946,
         ),
@@ -226,7 +226,7 @@ mod tests {
         let routes = Routes::from_snapshot(&snapshot);
         let settings = EnvoyV1Settings {
             use_hostnames: true,
-            entrance: ApiAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
+            api_alias: ApiAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
             ..SETTINGS
         };
         let document =

@@ -3,17 +3,17 @@
 use axum::http::{StatusCode, request::Parts};
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
-use crate::schema::{ForgottenHost, encode};
+use crate::schema::{ForgetHostResponse, encode};
 
 /// Makes all agents treat a dead host like one that has left. Repeating the request succeeds, and
 /// reaches agents that were unreachable before.
 pub(super) async fn handle_forget_host(
     api: &Api,
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     name: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -33,5 +33,5 @@ pub(super) async fn handle_forget_host(
         return reject(StatusCode::NOT_FOUND, message);
     };
     let unconfirmed = departures.forget_dead_host(host).await;
-    Ok(json(encode(&ForgottenHost { name, unconfirmed })))
+    Ok(json(encode(&ForgetHostResponse { name, unconfirmed })))
 }

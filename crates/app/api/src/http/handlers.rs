@@ -22,7 +22,7 @@ use super::{
     servers_page, ui,
     watch::CatalogWatchStream,
 };
-use crate::schema::{Ready, encode};
+use crate::schema::{ReadyResponse, encode};
 
 /// Prefix of the v2 API. For its paths, "not found" and "method not allowed" errors are JSON too.
 const V2_PATH_PREFIX: &str = "/api/v2/";
@@ -73,17 +73,17 @@ impl RequestHandler {
             ApiEndpoint::UiIndexRedirect => redirect("./"),
             ApiEndpoint::Servers => {
                 let now = Timestamp::from(SystemTime::now());
-                let page = servers_page::render_page(&self.document_cache.latest().snapshot, now);
+                let page = servers_page::render_page(&self.response_cache.latest().snapshot, now);
                 body(StatusCode::OK, "text/html", page)
             }
             ApiEndpoint::Services => self.catalog_response(CatalogBodyKind::Services, head).await,
             ApiEndpoint::State => {
-                self.catalog_response(CatalogBodyKind::state_for(head), head)
+                self.catalog_response(CatalogBodyKind::state_kind_for_client(head), head)
                     .await
             }
             ApiEndpoint::OneService(name) => allow_any_origin(self.one_service_response(&name)),
             ApiEndpoint::Watch => self.streaming_response(JSON_CONTENT_TYPE, || {
-                CatalogWatchStream::new(head, &self.document_cache)
+                CatalogWatchStream::new(head, &self.response_cache)
             })?,
             ApiEndpoint::Command(command) => self.handle_command(command, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
@@ -119,8 +119,8 @@ impl RequestHandler {
     async fn handle_command(&self, command: ApiCommand, head: &Parts) -> HandlerResult {
         let api = &self.api;
         let member = api
-            .member_commands()
-            .or_else(|refusal| reject(StatusCode::FORBIDDEN, refusal))?;
+            .agent_command_channels()
+            .or_else(|rejection| reject(StatusCode::FORBIDDEN, rejection))?;
         match command {
             ApiCommand::Drain(drain) => commands::handle_drain(self, member, drain, head).await,
             ApiCommand::ForgetHost(name) => {
@@ -158,13 +158,13 @@ impl RequestHandler {
     /// clients get the same headers as from Go Sidecar.
     async fn catalog_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
         let accepts_gzip = response::accepts_gzip(head);
-        let (_, content) = self.document_cache.get(kind, accepts_gzip).await;
+        let (_, content) = self.response_cache.get(kind, accepts_gzip).await;
         allow_any_origin(response::encoded_json(content, None))
     }
 
     fn one_service_response(&self, name: &str) -> Response {
-        let documents = self.document_cache.latest();
-        let document = documents.service_body(ServiceBodyKind::Listing, name);
+        let cache = self.response_cache.latest();
+        let document = cache.service_body(ServiceBodyKind::Listing, name);
         let missing = || {
             error(
                 StatusCode::NOT_FOUND,
@@ -177,14 +177,14 @@ impl RequestHandler {
     fn readiness_response(&self) -> Response {
         let awaited = self.api.ready_rx.borrow().clone();
         if awaited.is_empty() {
-            return json(encode(&Ready::Ready));
+            return json(encode(&ReadyResponse::Ready));
         }
         let waits_for_proxy = awaited.contains(&"proxy");
         let trouble = waits_for_proxy
             .then(|| self.api.data_plane_error())
             .flatten();
         let awaited = awaited.into_iter().map(str::to_owned).collect();
-        let document = encode(&Ready::Waiting { awaited, trouble });
+        let document = encode(&ReadyResponse::Waiting { awaited, trouble });
         body(StatusCode::SERVICE_UNAVAILABLE, JSON_CONTENT_TYPE, document)
     }
 

@@ -10,18 +10,18 @@ use cluster_state::{
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
-    MemberCommands,
+    AgentCommandChannels,
     commands::COMMAND_TIMEOUT,
     host_drain::reject_as_stopping,
     query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
-use crate::schema::{Hold, encode};
+use crate::schema::{TrafficHoldState, encode};
 
 /// Takes or renews a hold, which keeps traffic from a service's new instances. The `except` list
 /// needs no limit of its own, as the size of the request head is limited.
 pub(super) async fn handle_take_hold(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -40,7 +40,7 @@ pub(super) async fn handle_take_hold(
 }
 
 pub(super) async fn handle_end_hold(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -49,15 +49,15 @@ pub(super) async fn handle_end_hold(
 }
 
 async fn send_hold_operation(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
-    order: HoldOperation,
+    operation: HoldOperation,
 ) -> HandlerResult {
-    let is_held = order != HoldOperation::End;
+    let is_held = operation != HoldOperation::End;
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = HoldRequest {
         service: service.clone(),
-        order,
+        operation,
         reply_tx,
     };
     let exchange = async {
@@ -65,7 +65,7 @@ async fn send_hold_operation(
         reply_rx.await.ok()
     };
     match timeout(COMMAND_TIMEOUT, exchange).await {
-        Ok(Some(Ok(()))) => Ok(json(encode(&Hold { held: is_held }))),
+        Ok(Some(Ok(()))) => Ok(json(encode(&TrafficHoldState { held: is_held }))),
         Ok(Some(Err(TooManyHolds))) => {
             let message =
                 format!("cannot hold {service}: this host has the maximum of {HOLDS_MAX} holds");

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use axum::http::{StatusCode, request::Parts};
 use catalog::{HomeError, HomeReason, Service, Snapshot, Timestamp};
 use cluster_state::data_homes::HomeManager;
-use history::{Event, Incident, merge::ClusterEvent};
+use history::{Event, EventKind, merge::ClusterEvent};
 use sys::text::format_list;
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     access::remote_client,
     inventories,
     query::{QueryParameters, invalid_parameter},
@@ -19,7 +19,7 @@ use super::{
 use crate::schema::{Home, HomeChange, Homes, encode};
 
 fn home_manager(api: &Api) -> Option<&HomeManager> {
-    api.member_commands().ok()?.homes.as_ref()
+    api.agent_command_channels().ok()?.homes.as_ref()
 }
 
 /// Returns the table of homes. It is read from the `HomeManager` if there is one, because the
@@ -46,7 +46,7 @@ pub(super) fn home_change_events(
             .rev()
             .filter(|decision| decision.since >= since)
         {
-            let incident = Incident::Home {
+            let incident = EventKind::Home {
                 service: service.to_owned(),
                 reason: decision.describe(),
             };
@@ -68,7 +68,7 @@ pub(super) fn home_change_events(
 /// Lists the homes.
 pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    let (keeper, table) = (home_manager(api), homes_table(api));
+    let (manager, table) = (home_manager(api), homes_table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -85,7 +85,7 @@ pub(super) fn current_homes(api: &Api) -> Homes {
     });
     Homes {
         homes: homes.collect(),
-        older_agents: keeper.map(HomeManager::older_agents).unwrap_or_default(),
+        older_agents: manager.map(HomeManager::older_agents).unwrap_or_default(),
         silent: Vec::new(),
     }
 }
@@ -95,7 +95,7 @@ pub(super) fn current_homes(api: &Api) -> Homes {
 pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult {
     let probes = QueryParameters::parse(head, &["probe"])?.flag("probe")?;
     let silent = match home_manager(api) {
-        Some(keeper) if probes => keeper.unresponsive_homes().await,
+        Some(manager) if probes => manager.sync_and_list_unresponsive_homes().await,
         _ => Vec::new(),
     };
     let homes = Homes {
@@ -109,7 +109,7 @@ pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult 
 /// unreachable before.
 pub(super) async fn set_home(
     api: &Api,
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -185,7 +185,7 @@ async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -
 /// one.
 pub(super) async fn forget_home(
     api: &Api,
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
@@ -215,25 +215,25 @@ fn stateful_instances<'a>(
 ) -> impl Iterator<Item = &'a Service> {
     let records = snapshot.services().map(AsRef::as_ref);
     records.filter(move |record: &&Service| {
-        record.name == service && record.traits.needs_home() && !record.is_tombstone()
+        record.name == service && record.tags.needs_home() && !record.is_tombstone()
     })
 }
 
 async fn apply_home_change(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     service: String,
     host: Option<&str>,
     reason: HomeReason,
     head: &Parts,
 ) -> HandlerResult {
-    let Some(keeper) = &member.homes else {
+    let Some(manager) = &member.homes else {
         return reject(
             StatusCode::CONFLICT,
             "this process is not a cluster member; run the command on a member",
         );
     };
-    let previous = keeper.homes().host_of(&service).map(str::to_owned);
-    let unconfirmed = match keeper
+    let previous = manager.homes().host_of(&service).map(str::to_owned);
+    let unconfirmed = match manager
         .set_home(&service, host, reason, remote_client(head))
         .await
     {
@@ -246,6 +246,6 @@ async fn apply_home_change(
         host: host.map(str::to_owned),
         previous,
         unconfirmed,
-        older_agents: keeper.older_agents(),
+        older_agents: manager.older_agents(),
     })))
 }

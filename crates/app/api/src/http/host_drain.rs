@@ -10,7 +10,7 @@ use axum::http::{StatusCode, request::Parts};
 use catalog::{Service, Status};
 use cluster_state::{
     drains::drains_file::StoredDrains,
-    writer::{DrainOperation, HostDrainRequest, RoutingRequest},
+    writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
 };
 use routes::View;
 use sys::text::format_list_up_to;
@@ -20,67 +20,83 @@ use tokio::{
 };
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     commands::{COMMAND_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
     open_connections::{OpenConnections, await_connections_closed},
     query::QueryParameters,
     response::{HandlerResult, JSON_CONTENT_TYPE, body, reject},
     v2::wait::is_routed,
 };
-use crate::schema::{Applied, HostCommanded, HostInstance, encode};
+use crate::schema::{HostAcknowledgements, HostDrainInstance, HostDrainResponse, encode};
 
 /// Default of the `wait` parameter.
 const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// Minimum time to wait for the other hosts' confirmations, even if an earlier step has used up the
 /// requested `wait`.
-const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
+const CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances in one request for confirmations.
 const CONFIRMATION_BATCH_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
-const SERVICES_NAMED_MAX: usize = 16;
-const CLIENTS_NAMED_MAX: usize = 4;
+const SERVICES_IN_MESSAGE_MAX: usize = 16;
+const CLIENTS_IN_MESSAGE_MAX: usize = 4;
 
-pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
+pub(super) async fn drain(api: &Api, member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["timeout", "wait", "force"])?;
     let (timeout, wait) = parse_timeout_and_wait(&query)?;
     let is_forced = query.flag("force")?;
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
-    let before = await_complete_view(api, until).await?;
+    let before = await_view_after_startup(api, until).await?;
     let mut protected = proxied_local_instances(&before);
     protected.retain(|record| !is_forced && is_routed(&before.routes, record));
     check_no_outage(&protected, &before)?;
 
-    let kept = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
+    let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
     let instances = proxied_local_instances(&current_view(api));
     let applied = collect_confirmations(api, &instances, false, until).await?;
     // Check again after draining: the other instances of these services may be on a host that was
     // drained at the same time.
-    if let Err(refusal) = check_no_outage(&protected, &current_view(api)) {
+    if let Err(rejection) = check_no_outage(&protected, &current_view(api)) {
         send_drain_operation(member, DrainOperation::Undrain).await?;
-        return Err(refusal);
+        return Err(rejection);
     }
     let connections = await_connections_closed(&current_view(api), &instances, until).await;
-    host_drain_response(api, member, &kept, &instances, connections, applied).await
+    host_drain_response(
+        api,
+        member,
+        &stored_drains,
+        &instances,
+        connections,
+        applied,
+    )
+    .await
 }
 
-pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
+pub(super) async fn undrain(
+    api: &Api,
+    member: &AgentCommandChannels,
+    head: &Parts,
+) -> HandlerResult {
     let (_, wait) = parse_timeout_and_wait(&QueryParameters::parse(head, &["wait"])?)?;
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
-    await_complete_view(api, until).await?;
-    let kept = send_drain_operation(member, DrainOperation::Undrain).await?;
+    await_view_after_startup(api, until).await?;
+    let stored_drains = send_drain_operation(member, DrainOperation::Undrain).await?;
     let mut views_rx = api.views_rx.clone();
     // A timeout is not an error: the response then shows which instances are still unhealthy.
-    let _ = timeout_at(until, views_rx.wait_for(|view| are_checks_passed(view))).await;
+    let _ = timeout_at(
+        until,
+        views_rx.wait_for(|view| are_local_instances_healthy(view)),
+    )
+    .await;
 
     let view = current_view(api);
     let instances = proxied_local_instances(&view);
     let mut routed = instances.clone();
-    routed.retain(|record| is_routed(&view.routes, record) && !record.lacks_tunnel());
+    routed.retain(|record| is_routed(&view.routes, record) && !record.has_port_without_tunnel());
     let applied = collect_confirmations(api, &routed, true, until).await?;
     host_drain_response(
         api,
         member,
-        &kept,
+        &stored_drains,
         &instances,
         vec![None; instances.len()],
         applied,
@@ -121,7 +137,7 @@ fn current_view(api: &Api) -> Arc<View> {
 
 /// Waits until the agent has finished starting, so that its catalog includes both the local
 /// instances and those of other hosts.
-async fn await_complete_view(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
+async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -144,7 +160,7 @@ fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
 
 /// Whether all proxied instances of this host are healthy, apart from those that were drained
 /// individually.
-fn are_checks_passed(view: &View) -> bool {
+fn are_local_instances_healthy(view: &View) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
@@ -182,12 +198,12 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     if services.is_empty() {
         return Ok(());
     }
-    let names = format_list_up_to(&services, SERVICES_NAMED_MAX);
+    let names = format_list_up_to(&services, SERVICES_IN_MESSAGE_MAX);
     let host = &view.catalog.hostname;
     // For a stateful service, do not advise starting a second instance: it would not have the data.
     let has_data = instances
         .iter()
-        .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));
+        .any(|record| record.tags.has_data() && services.contains(record.name.as_str()));
     let remedy = if has_data {
         "move the stateful services first (see docs/guides/databases.md)"
     } else {
@@ -203,17 +219,20 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
 /// Sends a drain or undrain of the whole host to the catalog writer. On return, the current view
 /// shows its effect.
 async fn send_drain_operation(
-    member: &MemberCommands,
-    order: DrainOperation,
+    member: &AgentCommandChannels,
+    operation: DrainOperation,
 ) -> HandlerResult<StoredDrains> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let exchange = async {
-        let request = HostDrainRequest { order, reply_tx };
+        let request = HostDrainRequest {
+            operation,
+            reply_tx,
+        };
         member.host_drain_tx.send(request).await.ok()?;
         reply_rx.await.ok()
     };
     match timeout(COMMAND_TIMEOUT, exchange).await {
-        Ok(Some(kept)) => Ok(kept),
+        Ok(Some(stored_drains)) => Ok(stored_drains),
         _ => reject_as_stopping(),
     }
 }
@@ -231,18 +250,18 @@ async fn collect_confirmations(
     instances: &[Arc<Service>],
     is_routed: bool,
     until: Instant,
-) -> HandlerResult<Applied> {
-    let until = until.max(Instant::now() + CONFIRMATION_TIME_MIN);
+) -> HandlerResult<HostAcknowledgements> {
+    let until = until.max(Instant::now() + CONFIRMATION_WAIT_MIN);
     let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
     for batch in instances.chunks(CONFIRMATION_BATCH_MAX) {
         let (applied_tx, applied_rx) = oneshot::channel();
         let keys = batch
             .iter()
             .map(|record| (record.hostname.clone(), record.id.clone()));
-        let request = RoutingRequest {
+        let request = ConfirmRoutingRequest {
             instances: keys.collect(),
             is_routed,
-            within: until.saturating_duration_since(Instant::now()),
+            timeout: until.saturating_duration_since(Instant::now()),
             applied_tx,
         };
         api.routing_tx
@@ -254,7 +273,7 @@ async fn collect_confirmations(
         unconfirmed.extend(applied.unconfirmed);
         not_asked.extend(applied.not_asked);
     }
-    Ok(Applied {
+    Ok(HostAcknowledgements {
         confirmed: confirmed.difference(&unconfirmed).cloned().collect(),
         unconfirmed: unconfirmed.into_iter().collect(),
         not_asked: not_asked.into_iter().collect(),
@@ -263,14 +282,15 @@ async fn collect_confirmations(
 
 async fn host_drain_response(
     api: &Api,
-    member: &MemberCommands,
-    kept: &StoredDrains,
+    member: &AgentCommandChannels,
+    stored_drains: &StoredDrains,
     instances: &[Arc<Service>],
     connections: Vec<OpenConnections>,
-    applied: Applied,
+    applied: HostAcknowledgements,
 ) -> HandlerResult {
     // Revision 0 means that nothing has changed since startup, so there is nothing to save.
-    let saved = kept.revision == 0 || await_drains_saved(member, kept.revision).await;
+    let saved =
+        stored_drains.revision == 0 || await_drains_saved(member, stored_drains.revision).await;
     let view = current_view(api);
     let mut down = services_served_only_here(instances, &view);
     for record in instances.iter().filter(|record| record.is_alive()) {
@@ -279,18 +299,18 @@ async fn host_drain_response(
     let described = instances.iter().zip(connections).map(|(record, open)| {
         let clients =
             BTreeSet::from_iter(open.iter().flatten().map(|connection| connection.client));
-        HostInstance {
+        HostDrainInstance {
             id: record.id.clone(),
             name: record.name.clone(),
             status: record.status.into(),
             connections: open.as_ref().map(BTreeSet::len),
-            clients: clients.into_iter().take(CLIENTS_NAMED_MAX).collect(),
+            clients: clients.into_iter().take(CLIENTS_IN_MESSAGE_MAX).collect(),
         }
     });
-    let document = encode(&HostCommanded {
+    let document = encode(&HostDrainResponse {
         hostname: view.catalog.hostname.to_string(),
-        drained: kept.host.is_some(),
-        until: kept.host.and_then(|drain| drain.until),
+        drained: stored_drains.host.is_some(),
+        until: stored_drains.host.and_then(|drain| drain.until),
         saved,
         instances: described.collect(),
         down: down.into_iter().map(str::to_owned).collect(),

@@ -7,7 +7,7 @@ use super::Api;
 use crate::schema::{EngineIdentity, Inventories};
 
 fn inventory_reader(api: &Api) -> Option<&InventoryReader> {
-    api.member_commands().ok()?.inventories.as_ref()
+    api.agent_command_channels().ok()?.inventories.as_ref()
 }
 
 pub(super) async fn collect_inventories(api: &Api, project: &str) -> Inventories {

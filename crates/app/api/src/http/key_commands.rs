@@ -20,24 +20,24 @@ use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     query::QueryParameters,
     response::{HandlerResult, json, reject},
     v2,
 };
-use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
+use crate::schema::{ExpelResponse, HostKeyChangeProblem, JoinResponse, KeyChangeResponse, encode};
 
 /// A request for the agent to join a cluster. The cluster is given by a join line, the token that
 /// holds its key and seeds.
 #[derive(Debug)]
 pub struct JoinRequest {
     /// The join line and its options.
-    pub order: JoinLineChange,
+    pub change: JoinLineChange,
     /// Receives the outcome, or the reason why nothing has changed.
-    pub reply_tx: oneshot::Sender<Result<Joined, Problem>>,
+    pub reply_tx: oneshot::Sender<Result<JoinResponse, Problem>>,
 }
 
-fn require_key_store(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
+fn require_key_store(member: &AgentCommandChannels) -> HandlerResult<&Arc<KeyStore>> {
     let Some(keys) = &member.keys else {
         let message = "this agent has no join line, so it cannot change the keys of the cluster";
         return reject(StatusCode::NOT_FOUND, message);
@@ -47,8 +47,8 @@ fn require_key_store(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
 
 /// Verifies and consumes the request's proof (a single-use file in the state directory), and
 /// returns the file's content.
-async fn consume_proof(
-    member: &MemberCommands,
+async fn consume_proof_file(
+    member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
@@ -65,16 +65,16 @@ async fn consume_proof(
 
 /// Changes the gossip keys, and responds with the hosts that did not apply the change.
 pub(super) async fn handle_key_change(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     wanted: KeyChange,
     head: &Parts,
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof", "without"])?;
     let keys = require_key_store(member)?;
-    consume_proof(member, &query).await?;
+    consume_proof_file(member, &query).await?;
     let report = change_keys(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
-    let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
-    Ok(json(encode(&ChangeReport {
+    let report = report.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
+    Ok(json(encode(&KeyChangeResponse {
         done: report.is_done,
         hosts: host_problems(&report.problems),
     })))
@@ -82,10 +82,10 @@ pub(super) async fn handle_key_change(
 
 /// Authorises a request by its proof file, and parses the command from that file's content.
 async fn parse_authorised_command<T: DeserializeOwned>(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<T> {
-    let Ok(order) = serde_json::from_slice(&consume_proof(member, query).await?) else {
+    let Ok(order) = serde_json::from_slice(&consume_proof_file(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
                        same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
@@ -95,7 +95,7 @@ async fn parse_authorised_command<T: DeserializeOwned>(
 
 /// Asks the agent to join a cluster. The join line comes from the request's proof file, a
 /// single-use file that the client has written to the state directory.
-pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult {
+pub(super) async fn join(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
@@ -104,7 +104,10 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
     let order = parse_authorised_command(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
     // If sending fails, the dropped `reply_tx` causes an error below.
-    let _ = member.join_tx.try_send(JoinRequest { order, reply_tx });
+    let _ = member.join_tx.try_send(JoinRequest {
+        change: order,
+        reply_tx,
+    });
     match reply_rx.await {
         Ok(Ok(joined)) => Ok(json(encode(&joined))),
         Ok(Err(problem)) => reject(StatusCode::CONFLICT, problem),
@@ -117,12 +120,12 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
 
 /// Adds an invitation for new hosts. Its details come from the single-use file in the state
 /// directory that authorises the request.
-pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
+pub(super) async fn invite(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
     let order = parse_authorised_command(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
-    let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
+    let invitation = invitation.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&v2::admissions::to_api_invitation(
         &invitation,
     ))))
@@ -130,13 +133,13 @@ pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResu
 
 /// Adds an invitation for a guest. Its details come from the single-use file in the state directory
 /// that authorises the request.
-pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
+pub(super) async fn invite_guest(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
     let order: GuestRequest = parse_authorised_command(member, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
-    let guest = guest.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
+    let guest = guest.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&v2::admissions::to_api_guest((
         &fingerprint,
         &guest,
@@ -146,13 +149,13 @@ pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> Handl
 /// Expels the host with this name or fingerprint.
 pub(super) async fn expel(
     api: &Api,
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     subject: String,
     head: &Parts,
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?.clone();
-    consume_proof(member, &query).await?;
+    consume_proof_file(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change
     // halfway.
     let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
@@ -174,7 +177,7 @@ pub(super) async fn expel(
     if let (Some(departures), Some(dead)) = (&member.departures, dead) {
         departures.forget_dead_host(dead).await;
     }
-    Ok(json(encode(&Expelled {
+    Ok(json(encode(&ExpelResponse {
         name: report.host,
         fingerprints: report
             .fingerprints
@@ -191,8 +194,8 @@ pub(super) async fn expel(
     })))
 }
 
-fn host_problems(problems: &KeyProblems) -> Vec<HostProblem> {
-    let hosts = problems.iter().map(|(name, problem)| HostProblem {
+fn host_problems(problems: &KeyProblems) -> Vec<HostKeyChangeProblem> {
+    let hosts = problems.iter().map(|(name, problem)| HostKeyChangeProblem {
         name: name.clone(),
         problem: problem.to_string(),
     });

@@ -99,7 +99,7 @@ use crate::{
     audience::{Audience, REDACTED_PLACEHOLDER},
     explain::DockerSettings,
     local_status::LocalStatus,
-    schema::{CheckFailures, Plane},
+    schema::{CheckFailures, DataPlaneInfo},
 };
 
 /// Timeout for open connections to finish after the agent stops.
@@ -125,7 +125,7 @@ pub struct Api {
     /// Settings of Envoy's v1 API.
     pub envoy_v1: EnvoyV1Settings,
     /// Channel for requests that ask all agents whether they route to certain instances.
-    pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
+    pub routing_tx: mpsc::Sender<cluster_state::writer::ConfirmRoutingRequest>,
     /// Collects the event history from all agents.
     pub history: history::collect::ClusterHistory,
     /// Collects the traffic statistics from all hosts.
@@ -143,7 +143,7 @@ pub struct Api {
     /// The list of cluster members and other known hosts.
     pub hosts: Arc<HostListCache>,
     /// The kind and bind address of this host's data plane.
-    pub proxy: Plane,
+    pub proxy: DataPlaneInfo,
     /// Settings of the Docker daemon, if Docker is a discovery source.
     pub engine: Option<DockerSettings>,
     /// The web UI's files.
@@ -162,14 +162,14 @@ pub struct Api {
 #[derive(Debug, Clone)]
 pub enum ProcessRole {
     /// An agent, with the channels that carry out its commands.
-    Member(Box<MemberCommands>),
+    Member(Box<AgentCommandChannels>),
     /// `sidecar connect`, with its status. It takes no commands.
     Guest(guest::StatusReader),
 }
 
 /// Channels and handles to the agent components that carry out API commands.
 #[derive(Clone)]
-pub struct MemberCommands {
+pub struct AgentCommandChannels {
     /// Channel for drain and undrain commands for a single instance.
     pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
     /// Channel for drain and undrain commands for the whole host.
@@ -203,7 +203,7 @@ pub struct MemberCommands {
 impl Api {
     /// Returns the agent's command channels, or an error message if this process accepts no
     /// commands.
-    fn member_commands(&self) -> Result<&MemberCommands, &'static str> {
+    fn agent_command_channels(&self) -> Result<&AgentCommandChannels, &'static str> {
         match &self.role {
             ProcessRole::Member(commands) => Ok(commands),
             ProcessRole::Guest(_) => {
@@ -262,7 +262,7 @@ impl Api {
         let reports = self.local.planes.all().into_values();
         let problems =
             reports.filter_map(|report| Some((report.served?.routes, report.error?.to_string())));
-        problems.min().map(|(_, trouble)| trouble)
+        problems.min().map(|(_, error)| error)
     }
 }
 
@@ -274,7 +274,7 @@ impl fmt::Debug for Api {
     }
 }
 
-impl fmt::Debug for MemberCommands {
+impl fmt::Debug for AgentCommandChannels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemberCommands").finish_non_exhaustive()
     }

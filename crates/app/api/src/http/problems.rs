@@ -2,11 +2,11 @@
 //! result.
 
 use axum::http::{StatusCode, request::Parts};
-use deploy_state::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};
+use deploy_state::{DeployEvent, DeployStatus, DesiredDeployState, ProjectRevision};
 use traffic::TrafficQuery;
 
 use super::{
-    Api, MemberCommands,
+    AgentCommandChannels, Api,
     query::{QueryParameters, invalid_parameter},
     request_body::RequestBody,
     response::{HandlerResult, json, reject},
@@ -14,23 +14,23 @@ use super::{
 use crate::{
     cluster_problems::ClusterProblemCollector,
     metrics::deploys,
-    schema::{ClusterProblems, DeployNoted, encode},
+    schema::{ClusterProblems, RecordDeployResult, encode},
 };
 
 /// Maximum length in bytes of a project name or a Git commit ID.
 const IDENTIFIER_BYTES_MAX: usize = 255;
 /// Time window, in seconds, over which requests to newly deployed containers are counted.
-const CALLS_WINDOW_SECONDS: u64 = 60;
+const DEPLOY_TRAFFIC_WINDOW_SECONDS: u64 = 60;
 const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containers";
 
 /// Returns the collector of cluster-wide problems; `None` in `sidecar connect`, whose responses are
 /// then empty.
-fn problem_reader(api: &Api) -> Option<&ClusterProblemCollector> {
-    api.member_commands().ok()?.problems.as_deref()
+fn problem_collector(api: &Api) -> Option<&ClusterProblemCollector> {
+    api.agent_command_channels().ok()?.problems.as_deref()
 }
 
 pub(super) async fn response_body(api: &Api) -> String {
-    match problem_reader(api) {
+    match problem_collector(api) {
         Some(reader) => Box::pin(reader.cached_json()).await,
         None => encode(&ClusterProblems::default()),
     }
@@ -38,7 +38,7 @@ pub(super) async fn response_body(api: &Api) -> String {
 
 /// Renders the deploy metrics, which require a request to the Docker daemon.
 pub(super) async fn render_deploy_metrics(api: &Api) -> String {
-    let Some(reader) = problem_reader(api) else {
+    let Some(reader) = problem_collector(api) else {
         return String::new();
     };
     deploys::render(&Box::pin(reader.local_deploy_statuses()).await)
@@ -50,7 +50,7 @@ pub(super) async fn deploy_status(
     head: &Parts,
 ) -> HandlerResult<DeployStatus> {
     let asks_peers = QueryParameters::parse(head, &["peers"])?.flag("peers")?;
-    let Some(reader) = problem_reader(api) else {
+    let Some(reader) = problem_collector(api) else {
         return Ok(DeployStatus::default());
     };
     let Some(mut services) = Box::pin(reader.project_deploy_status(project, asks_peers)).await
@@ -63,7 +63,10 @@ pub(super) async fn deploy_status(
         // instances of every service that has errors.
         let summary = api
             .traffic
-            .summary(&catalog, TrafficQuery::new(CALLS_WINDOW_SECONDS, None))
+            .summary(
+                &catalog,
+                TrafficQuery::new(DEPLOY_TRAFFIC_WINDOW_SECONDS, None),
+            )
             .await;
         for instance in summary
             .services
@@ -83,7 +86,7 @@ pub(super) async fn deploy_status(
 }
 
 pub(super) async fn record_deploy_event(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     project: &str,
     head: &Parts,
 ) -> HandlerResult {
@@ -94,7 +97,7 @@ pub(super) async fn record_deploy_event(
 /// Records a deploy that a version 0.6.0 client reports. That version sends a single request per
 /// deploy, without the names of the services.
 pub(super) async fn record_legacy_deploy(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     project: &str,
     head: &Parts,
 ) -> HandlerResult {
@@ -102,23 +105,23 @@ pub(super) async fn record_legacy_deploy(
         .get("commit")
         .map(str::to_owned);
     validate_identifier("commit", commit.as_deref().unwrap_or_default())?;
-    let goal = DeployGoal {
+    let desired = DesiredDeployState {
         revision: Some(ProjectRevision {
             commit,
             checksum: None,
         }),
-        ..DeployGoal::default()
+        ..DesiredDeployState::default()
     };
     apply_deploy_events(
         member,
         project,
-        vec![DeployEvent::Began(goal), DeployEvent::Finished],
+        vec![DeployEvent::Began(desired), DeployEvent::Finished],
     )
     .await
 }
 
 async fn apply_deploy_events(
-    member: &MemberCommands,
+    member: &AgentCommandChannels,
     project: &str,
     events: Vec<DeployEvent>,
 ) -> HandlerResult {
@@ -128,16 +131,16 @@ async fn apply_deploy_events(
         None => Some(false),
     };
     match saved {
-        Some(saved) => Ok(json(encode(&DeployNoted { saved }))),
+        Some(saved) => Ok(json(encode(&RecordDeployResult { saved }))),
         None => reject(StatusCode::SERVICE_UNAVAILABLE, LISTING_FAILED_MESSAGE),
     }
 }
 
-fn validate_identifier(name: &str, word: &str) -> HandlerResult<()> {
-    if word.len() > IDENTIFIER_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
+fn validate_identifier(name: &str, value: &str) -> HandlerResult<()> {
+    if value.len() > IDENTIFIER_BYTES_MAX || !value.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(invalid_parameter(
             name,
-            word,
+            value,
             "one word of at most 255 ASCII characters",
         ));
     }

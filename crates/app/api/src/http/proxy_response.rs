@@ -5,11 +5,13 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
-use super::routes_response::{address_and_via, to_api_mode};
-use crate::schema::{Mode, Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
+use super::routes_response::{address_and_tunnel, to_api_mode};
+use crate::schema::{
+    BuiltinProxyStats, EndpointRequestStats, Mode, ProxyEndpoint, ProxyPort, ProxyTunnelStats,
+};
 
 /// Builds the response from the built-in proxy's status.
-pub(super) fn build(plane: &PlaneStatus) -> Proxy {
+pub(super) fn build(plane: &PlaneStatus) -> BuiltinProxyStats {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
     let tcp = tcp.map(|(number, status)| to_api_port(*number, status, status.mode.into()));
     let udp = udp.map(|(number, status)| to_api_port(*number, status, Mode::Udp));
@@ -20,7 +22,7 @@ pub(super) fn build(plane: &PlaneStatus) -> Proxy {
         });
         (stand_in.service.clone(), ports.collect())
     });
-    Proxy {
+    BuiltinProxyStats {
         connections_open: plane.connections_open,
         connections_max: plane.connections_max,
         accept_failures: plane.accept_failures,
@@ -32,8 +34,8 @@ pub(super) fn build(plane: &PlaneStatus) -> Proxy {
     }
 }
 
-fn to_api_tunnels(tunnels: &TunnelStatus) -> Tunnels {
-    Tunnels {
+fn to_api_tunnels(tunnels: &TunnelStatus) -> ProxyTunnelStats {
+    ProxyTunnelStats {
         connections_open: tunnels.connections_open,
         handshakes_total: tunnels.handshakes_total,
         rejected_total: tunnels.rejected_total,
@@ -46,7 +48,7 @@ fn to_api_tunnels(tunnels: &TunnelStatus) -> Tunnels {
 }
 
 fn to_api_port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
-    let trouble = match &port.listen {
+    let listen_error = match &port.listen {
         ListenState::Failed(error) => Some(error.to_string()),
         ListenState::Starting | ListenState::Listening => None,
     };
@@ -57,7 +59,7 @@ fn to_api_port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
         mode,
         listening,
         intake: listening.then(|| port.interception_mode()),
-        trouble,
+        trouble: listen_error,
         connections_open: port.connections_open,
         connections_total: port.connections_total,
         connections_unserved: port.connections_unserved,
@@ -75,7 +77,7 @@ fn to_api_port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
 }
 
 fn to_api_endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
-    let (address, via) = address_and_via(endpoint.destination());
+    let (address, via) = address_and_tunnel(endpoint.destination());
     ProxyEndpoint {
         address,
         via,
@@ -90,11 +92,11 @@ fn to_api_endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
     }
 }
 
-fn to_api_requests(requests: &RequestStatus) -> Requests {
+fn to_api_requests(requests: &RequestStatus) -> EndpointRequestStats {
     let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"].map(str::to_owned);
     let count: u64 = requests.buckets.iter().sum();
     let mean = requests.sum_micros as f64 / 1e3 / count as f64;
-    Requests {
+    EndpointRequestStats {
         by_class: classes.into_iter().zip(requests.by_class).collect(),
         failed: requests.failed,
         mean_ms: (count > 0).then_some((mean * 1e3).round() / 1e3),

@@ -24,10 +24,10 @@ const CONCURRENT_EXPLAINS_MAX: usize = 2;
 #[derive(Debug)]
 pub(super) struct RequestHandler {
     pub(super) api: Api,
-    pub(super) document_cache: Arc<ResponseCache>,
+    pub(super) response_cache: Arc<ResponseCache>,
     watchers: Arc<Semaphore>,
     watchers_max: usize,
-    pub(super) explanations: Arc<Semaphore>,
+    pub(super) explain_permits: Arc<Semaphore>,
     pub(super) summaries: SummaryCache,
     shutdown: CancellationToken,
 }
@@ -39,10 +39,10 @@ impl RequestHandler {
         let document_cache = Arc::new(ResponseCache::new(api.views_rx.clone()));
         Self {
             api,
-            document_cache,
+            response_cache: document_cache,
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
-            explanations: Arc::new(Semaphore::new(CONCURRENT_EXPLAINS_MAX)),
+            explain_permits: Arc::new(Semaphore::new(CONCURRENT_EXPLAINS_MAX)),
             summaries: SummaryCache::default(),
             shutdown,
         }

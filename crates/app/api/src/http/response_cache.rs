@@ -44,7 +44,7 @@ pub(super) enum CatalogBodyKind {
 impl CatalogBodyKind {
     /// Chooses which form of the catalog state a request gets: `LocalState` for a client on this
     /// host, and `State` for a remote one.
-    pub(super) fn state_for(head: &Parts) -> Self {
+    pub(super) fn state_kind_for_client(head: &Parts) -> Self {
         match remote_client(head) {
             Some(_) => Self::State,
             None => Self::LocalState,
@@ -66,7 +66,7 @@ pub(super) enum ServiceBodyKind {
 
 /// A snapshot and the response bodies encoded from it so far.
 #[derive(Debug)]
-pub(super) struct CachedBodies {
+pub(super) struct SnapshotBodyCache {
     /// The snapshot from which the bodies are encoded.
     pub(super) snapshot: Arc<Snapshot>,
     routes: Arc<Routes>,
@@ -77,7 +77,7 @@ pub(super) struct CachedBodies {
     counts: OnceLock<CatalogTotals>,
 }
 
-impl CachedBodies {
+impl SnapshotBodyCache {
     fn from_view(view: &View) -> Self {
         Self {
             snapshot: view.catalog.clone(),
@@ -102,9 +102,9 @@ impl CachedBodies {
         self.encoded[kind as usize].get_or_encode(accepts_gzip, || match kind {
             CatalogBodyKind::Services => json::encode_services(snapshot),
             CatalogBodyKind::State => json::encode_state(snapshot),
-            CatalogBodyKind::LocalState => {
-                json::encode_state(&local_state::for_local_client(snapshot, &self.host))
-            }
+            CatalogBodyKind::LocalState => json::encode_state(
+                &local_state::snapshot_for_local_client(snapshot, &self.host),
+            ),
             CatalogBodyKind::ByName => json::encode_services_by_name(snapshot),
             CatalogBodyKind::Summaries => {
                 encode_summaries(snapshot, &self.routes, &self.host.homes)
@@ -161,7 +161,7 @@ pub(super) struct ResponseCache {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     /// The cache entry of the newest snapshot. The lock is held only to read or replace the
     /// pointer, never while encoding or writing.
-    latest: Mutex<Arc<CachedBodies>>,
+    latest: Mutex<Arc<SnapshotBodyCache>>,
     /// One lock per kind, held while a body of that kind is encoded.
     encode_locks: [tokio::sync::Mutex<()>; BODY_KIND_COUNT],
 }
@@ -171,17 +171,17 @@ impl ResponseCache {
         let first = views_rx.borrow().clone();
         Self {
             views_rx,
-            latest: Mutex::new(Arc::new(CachedBodies::from_view(&first))),
+            latest: Mutex::new(Arc::new(SnapshotBodyCache::from_view(&first))),
             encode_locks: Default::default(),
         }
     }
 
     /// Returns the cache entry of the newest snapshot, never an older one than was returned before.
-    pub(super) fn latest(&self) -> Arc<CachedBodies> {
+    pub(super) fn latest(&self) -> Arc<SnapshotBodyCache> {
         let newest = self.views_rx.borrow().clone();
         let mut latest = sys::lock(&self.latest);
         if (newest.catalog.version, newest.routes.number) > latest.version() {
-            *latest = Arc::new(CachedBodies::from_view(&newest));
+            *latest = Arc::new(SnapshotBodyCache::from_view(&newest));
         }
         latest.clone()
     }
@@ -191,10 +191,10 @@ impl ResponseCache {
         &self,
         kind: CatalogBodyKind,
         accepts_gzip: bool,
-    ) -> (Arc<CachedBodies>, EncodedBody) {
-        let ready = |documents: Arc<CachedBodies>| {
-            let content = documents.encoded[kind as usize].cached(accepts_gzip)?;
-            Some((documents, content))
+    ) -> (Arc<SnapshotBodyCache>, EncodedBody) {
+        let ready = |bodies: Arc<SnapshotBodyCache>| {
+            let content = bodies.encoded[kind as usize].cached(accepts_gzip)?;
+            Some((bodies, content))
         };
         if let Some(ready) = ready(self.latest()) {
             return ready;
@@ -202,15 +202,12 @@ impl ResponseCache {
         let _lock = self.encode_locks[kind as usize].lock().await;
         // After waiting for the lock, take the newest snapshot again. Its body can then serve all
         // requests that arrived during the previous encoding.
-        let documents = self.latest();
-        match ready(documents.clone()) {
+        let bodies = self.latest();
+        match ready(bodies.clone()) {
             Some(ready) => ready,
             None => {
                 run_blocking_work(move || {
-                    (
-                        documents.clone(),
-                        documents.get_or_encode(kind, accepts_gzip),
-                    )
+                    (bodies.clone(), bodies.get_or_encode(kind, accepts_gzip))
                 })
                 .await
             }
@@ -248,27 +245,27 @@ mod tests {
 
     #[test]
     fn only_large_documents_are_compressed_and_only_once() {
-        let documents =
-            CachedBodies::from_view(&View::from_snapshot(recorded_state("api-state.json")));
-        let [plain, first, second] = [false, true, true]
-            .map(|gzip| documents.get_or_encode(CatalogBodyKind::Services, gzip));
+        let bodies =
+            SnapshotBodyCache::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        let [plain, first, second] =
+            [false, true, true].map(|gzip| bodies.get_or_encode(CatalogBodyKind::Services, gzip));
         assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_BODY_BYTES_MIN);
         assert!(first.is_gzipped && first.bytes.len() < plain.bytes.len() / 3);
         assert_eq!(first.bytes.as_ptr(), second.bytes.as_ptr());
-        let small = documents.get_or_encode(CatalogBodyKind::Summaries, true);
+        let small = bodies.get_or_encode(CatalogBodyKind::Summaries, true);
         assert!(!small.is_gzipped && small.bytes.starts_with(b"{\"version\":"));
     }
 
     #[test]
     fn service_document_is_encoded_once_per_snapshot() {
-        let documents =
-            CachedBodies::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        let bodies =
+            SnapshotBodyCache::from_view(&View::from_snapshot(recorded_state("api-state.json")));
         for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
-            let first = documents.service_body(form, "frontend").unwrap();
-            let again = documents.service_body(form, "frontend").unwrap();
+            let first = bodies.service_body(form, "frontend").unwrap();
+            let again = bodies.service_body(form, "frontend").unwrap();
             assert_eq!(first.as_ptr(), again.as_ptr());
-            assert_eq!(documents.service_body(form, "unknown"), None);
+            assert_eq!(bodies.service_body(form, "unknown"), None);
         }
-        assert_eq!(documents.instances_of_service("frontend").unwrap().len(), 3);
+        assert_eq!(bodies.instances_of_service("frontend").unwrap().len(), 3);
     }
 }

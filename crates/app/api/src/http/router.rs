@@ -188,7 +188,9 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             let v2_endpoint = v2::resolve(rest, percent_decode).ok_or(RouteError::NotFound)?;
             read(ApiEndpoint::V2(v2_endpoint))
         }
-        ["api", "services", file] => get(resolve_service_file(file).ok_or(RouteError::NotFound)?),
+        ["api", "services", file] => {
+            get(resolve_service_json_path(file).ok_or(RouteError::NotFound)?)
+        }
         ["api", file] if !file.is_empty() => match (method, legacy_endpoint(file)) {
             (&Method::OPTIONS, _) => Ok(ApiEndpoint::Preflight),
             (_, Some(target)) => get(target),
@@ -226,7 +228,7 @@ fn legacy_endpoint(file: &str) -> Option<ApiEndpoint> {
 }
 
 /// Resolves `NAME.json`; the name may contain dots, and percent-encoded slashes.
-fn resolve_service_file(file: &str) -> Option<ApiEndpoint> {
+fn resolve_service_json_path(file: &str) -> Option<ApiEndpoint> {
     let file = percent_decode(file)?;
     let (name, extension) = file.rsplit_once('.')?;
     if name.is_empty() || extension.is_empty() {

@@ -5,11 +5,11 @@
 use catalog::{Protocol, ProxyMode};
 use routes::{Destination, Endpoint, ExclusionReason, Route, RouteExclusion, Routes};
 
-use crate::schema::{self, Mode, RouteObstacle};
+use crate::schema::{self, Mode, UnroutedReason};
 
 /// Converts the routing table to its API representation.
 pub fn build(routes: &Routes) -> schema::Routes {
-    let (tcp, udp) = (routes.served_routes(), routes.udp.iter());
+    let (tcp, udp) = (routes.tcp_routes_with_endpoints(), routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
     let named = named.filter(|(_, named)| !named.is_vacant());
     schema::Routes {
@@ -39,17 +39,20 @@ fn to_api_route(service_port: u16, route: &Route, mode: Mode) -> schema::Route {
         reserve: route.reserve.iter().map(to_api_endpoint).collect(),
         silent: route.silent.iter().map(to_api_endpoint).collect(),
         private: route.is_private,
-        balancing: route.balancing.as_ref().map(|balancing| schema::Balancing {
-            sticky: balancing.sticky.as_ref().map(ToString::to_string),
-            closes: balancing.closes,
-            draining: balancing.draining.iter().map(to_api_endpoint).collect(),
-            standby: balancing.standby.iter().map(to_api_endpoint).collect(),
-        }),
+        balancing: route
+            .balancing
+            .as_ref()
+            .map(|balancing| schema::RouteBalancing {
+                sticky: balancing.sticky.as_ref().map(ToString::to_string),
+                closes: balancing.closes,
+                draining: balancing.draining.iter().map(to_api_endpoint).collect(),
+                standby: balancing.standby.iter().map(to_api_endpoint).collect(),
+            }),
     }
 }
 
 fn to_api_endpoint(endpoint: &Endpoint) -> schema::Endpoint {
-    let (address, via) = address_and_via(endpoint.destination());
+    let (address, via) = address_and_tunnel(endpoint.destination());
     schema::Endpoint {
         hostname: endpoint.hostname.clone(),
         id: endpoint.id.clone(),
@@ -60,13 +63,13 @@ fn to_api_endpoint(endpoint: &Endpoint) -> schema::Endpoint {
 }
 
 /// Returns the address of the instance, and that of the tunnel if there is one.
-pub(super) fn address_and_via(destination: Destination) -> (String, Option<String>) {
+pub(super) fn address_and_tunnel(destination: Destination) -> (String, Option<String>) {
     let via = destination.tunnel_address().map(|via| via.to_string());
     (destination.instance_address().to_string(), via)
 }
 
-fn to_api_exclusion(exclusion: &RouteExclusion) -> schema::Exclusion {
-    schema::Exclusion {
+fn to_api_exclusion(exclusion: &RouteExclusion) -> schema::ExcludedInstance {
+    schema::ExcludedInstance {
         service_port: exclusion.service_port,
         protocol: exclusion.protocol.as_str().into(),
         service: exclusion.service.clone(),
@@ -78,16 +81,18 @@ fn to_api_exclusion(exclusion: &RouteExclusion) -> schema::Exclusion {
 }
 
 /// Converts the reason for a route exclusion to its stable API identifier.
-pub(super) fn to_api_reason(reason: &ExclusionReason) -> RouteObstacle {
+pub(super) fn to_api_reason(reason: &ExclusionReason) -> UnroutedReason {
     match reason {
-        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => RouteObstacle::PortOwned,
-        ExclusionReason::UnknownMode(_) => RouteObstacle::UnknownMode,
-        ExclusionReason::ModeDiffers(_) => RouteObstacle::ModeDiffers,
-        ExclusionReason::NoAddress(_) => RouteObstacle::NoAddress,
-        ExclusionReason::OnLoopback(_) => RouteObstacle::OnLoopback,
-        ExclusionReason::NoPort => RouteObstacle::NoPort,
-        ExclusionReason::NoKey => RouteObstacle::NoKey,
-        ExclusionReason::NoTunnel => RouteObstacle::NoTunnel,
-        ExclusionReason::SecondCopy(_) => RouteObstacle::SecondCopy,
+        ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => {
+            UnroutedReason::PortOwned
+        }
+        ExclusionReason::UnknownMode(_) => UnroutedReason::UnknownMode,
+        ExclusionReason::ModeDiffers(_) => UnroutedReason::ModeDiffers,
+        ExclusionReason::NoAddress(_) => UnroutedReason::NoAddress,
+        ExclusionReason::OnLoopback(_) => UnroutedReason::OnLoopback,
+        ExclusionReason::NoPort => UnroutedReason::NoPort,
+        ExclusionReason::NoKey => UnroutedReason::NoKey,
+        ExclusionReason::NoTunnel => UnroutedReason::NoTunnel,
+        ExclusionReason::SecondCopy(_) => UnroutedReason::SecondCopy,
     }
 }

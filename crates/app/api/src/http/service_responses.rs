@@ -9,14 +9,14 @@ use routes::Routes;
 use serde::{Serialize, Serializer};
 
 use crate::schema::{
-    Condition, ConditionContext, Counts, Instance, Instances, ServiceSummary, ServiceTraffic,
-    Services, encode, instances_by_service,
+    ConditionContext, Instance, InstanceCounts, Instances, ServiceCondition, ServiceSummary,
+    ServiceTraffic, Services, encode, instances_by_service,
 };
 
 /// Number of instances and services in a snapshot.
 #[derive(Debug)]
 pub(super) struct CatalogTotals {
-    pub(super) instances: Counts,
+    pub(super) instances: InstanceCounts,
     /// Number of services that have an instance that is not removed.
     pub(super) services: usize,
 }
@@ -28,7 +28,10 @@ impl CatalogTotals {
             .filter(|record| !is_removed(snapshot, record));
         let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
         Self {
-            instances: Counts::from_instances(snapshot, snapshot.services_including_departed()),
+            instances: InstanceCounts::from_instances(
+                snapshot,
+                snapshot.services_including_departed(),
+            ),
             services: names.len(),
         }
     }
@@ -45,24 +48,24 @@ pub(super) fn mark_down_services(
     homes: &Homes,
     services: &mut [ServiceTraffic],
 ) {
-    let (by_name, expected) = (
+    let (by_name, context) = (
         instances_by_service(snapshot),
         ConditionContext::new(snapshot, homes),
     );
     for service in services {
         let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
-        service.down =
-            Condition::from_instances(instances, &expected, service.failing) == Condition::Down;
+        service.down = ServiceCondition::from_instances(instances, &context, service.failing)
+            == ServiceCondition::Down;
     }
 }
 
 /// `/api/v2/services`: one summary per service.
 pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
-    let expected = ConditionContext::new(snapshot, homes);
+    let context = ConditionContext::new(snapshot, homes);
     let services = instances_by_service(snapshot)
         .into_iter()
         .map(|(name, instances)| {
-            ServiceSummary::from_instances(name, &instances, routes, &expected)
+            ServiceSummary::from_instances(name, &instances, routes, &context)
         });
     encode(&Services {
         version: snapshot.changes,
@@ -132,13 +135,13 @@ mod tests {
                     port.service_port = 8000;
                 } else if name.starts_with("shop/") {
                     port.access = PortAccess::Tunnel;
-                    record.traits.set_project("db,web,worker");
+                    record.tags.set_project("db,web,worker");
                 }
                 if ["restored", "stranded"].contains(&kind) {
-                    record.traits.set_has_data();
+                    record.tags.set_has_data();
                 }
                 if kind == "worker" {
-                    record.traits.set_refusing_ports(&[80]);
+                    record.tags.set_non_listening_ports(&[80]);
                 }
                 record.status = match status {
                     "Gone" => Status::Tombstone,
@@ -220,7 +223,10 @@ mod tests {
     fn each_fault_of_the_table_has_its_causes() {
         let mut lines = String::new();
         for service in services() {
-            let is_faulty = matches!(service.condition(), Condition::Down | Condition::Degraded);
+            let is_faulty = matches!(
+                service.condition(),
+                ServiceCondition::Down | ServiceCondition::Degraded
+            );
             assert!(!is_faulty || !service.causes.is_empty(), "{service:?}");
             for cause in service.causes.iter().filter(|_| is_faulty) {
                 lines += &format!("{} {}: {}\n", service.name, cause.code, cause.text);

@@ -37,9 +37,9 @@ use tokio_util::sync::CancellationToken;
 use super::{request_handler::RequestHandler, *};
 use cluster_state::{
     drains::drains_file::WriteStatus,
-    writer::{DrainOperation, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
+    writer::{ConfirmRoutingRequest, DrainOperation, DrainOutcome, DrainRequest, HostDrainRequest},
 };
-use health::{CheckEvidence, CheckStatus, CheckStatuses};
+use health::{CheckResultReport, CheckStatus, CheckStatuses};
 use proxy::{
     builtin::PlaneStatus,
     plane::{PlaneDetail, Report, Reports},
@@ -113,7 +113,7 @@ struct Agent {
     ready_tx: watch::Sender<Vec<&'static str>>,
     drain_rx: mpsc::Receiver<DrainRequest>,
     host_drain_rx: mpsc::Receiver<HostDrainRequest>,
-    routing_rx: mpsc::Receiver<RoutingRequest>,
+    routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     reports: Reports,
     changes: SharedJournal<Change>,
@@ -193,7 +193,7 @@ pub(crate) fn passed_check(id: &str) -> std::collections::BTreeMap<String, Check
         fall: 1,
         status: Status::Alive,
         in_a_row: 1,
-        last: Some(CheckEvidence {
+        last: Some(CheckResultReport {
             healthy: true,
             at: "2026-02-03T09:16:02Z".to_owned(),
             ended: tokio::time::Instant::now(),
@@ -228,7 +228,7 @@ pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) ->
         proxy_mode: "http".into(),
         weight: None,
         locality: None,
-        traits: catalog::Tags::default(),
+        tags: catalog::Tags::default(),
         status,
     }
 }
@@ -265,7 +265,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         envoy_v1: EnvoyV1Settings {
             bind: "192.168.168.168".parse().unwrap(),
             use_hostnames: false,
-            entrance: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
+            api_alias: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
         },
         routing_tx,
         traffic: traffic::ClusterTraffic::default(),
@@ -276,7 +276,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         ready_rx,
         event_log,
         hosts,
-        proxy: Plane {
+        proxy: DataPlaneInfo {
             stand_ins: None,
             plane: "builtin".into(),
             bind_ip: Some([192, 168, 168, 168].into()),
@@ -286,7 +286,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         profiler: None,
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),
-        role: ProcessRole::Member(Box::new(MemberCommands {
+        role: ProcessRole::Member(Box::new(AgentCommandChannels {
             drain_tx,
             host_drain_tx,
             hold_tx: mpsc::channel(1).0,

@@ -19,26 +19,26 @@ use super::{
 
 pub(super) struct CatalogWatchStream {
     kind: CatalogBodyKind,
-    document_cache: Arc<ResponseCache>,
+    response_cache: Arc<ResponseCache>,
     views_rx: watch::Receiver<Arc<View>>,
     /// The catalog's change counter in the last document that was sent; `None` before the first
     /// one.
-    sent: Option<u64>,
+    last_sent_version: Option<u64>,
 }
 
 impl CatalogWatchStream {
     /// Creates the stream for a request. It sends the whole catalog state if the query has
     /// `by_service=false`, and otherwise the services by name.
-    pub(super) fn new(head: &Parts, document_cache: &Arc<ResponseCache>) -> Self {
+    pub(super) fn new(head: &Parts, response_cache: &Arc<ResponseCache>) -> Self {
         let query = head.uri.query().unwrap_or_default();
         Self {
             kind: match query.split('&').any(|pair| pair == "by_service=false") {
-                true => CatalogBodyKind::state_for(head),
+                true => CatalogBodyKind::state_kind_for_client(head),
                 false => CatalogBodyKind::ByName,
             },
-            document_cache: document_cache.clone(),
-            views_rx: document_cache.views_rx.clone(),
-            sent: None,
+            response_cache: response_cache.clone(),
+            views_rx: response_cache.views_rx.clone(),
+            last_sent_version: None,
         }
     }
 }
@@ -46,12 +46,12 @@ impl CatalogWatchStream {
 impl ChunkSource for CatalogWatchStream {
     /// Waits for a change that the client has not received.
     async fn next(&mut self) -> Option<Bytes> {
-        while self.sent == Some(self.document_cache.latest().snapshot.changes) {
+        while self.last_sent_version == Some(self.response_cache.latest().snapshot.changes) {
             self.views_rx.changed().await.ok()?;
         }
         // The document may be of a newer snapshot than the one checked above.
-        let (documents, content) = self.document_cache.get(self.kind, false).await;
-        self.sent = Some(documents.snapshot.changes);
+        let (bodies, content) = self.response_cache.get(self.kind, false).await;
+        self.last_sent_version = Some(bodies.snapshot.changes);
         Some(content.bytes)
     }
 }

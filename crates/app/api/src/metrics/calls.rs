@@ -17,6 +17,6 @@ impl Metrics {
             .add_each(&totals, |total| total.errors);
         text.begin_family("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")
             .gauge("sidecar_calls_counted")
-            .value(u8::from(self.status.calls.is_complete()));
+            .write_unlabelled(u8::from(self.status.calls.was_last_sample_complete()));
     }
 }

@@ -9,16 +9,16 @@ impl Metrics {
         };
         text.begin_family("Whether the DNS server is listening.")
             .gauge("sidecar_dns_listening")
-            .value(u8::from(dns.listening.is_some()));
+            .write_unlabelled(u8::from(dns.listening.is_some()));
         text.begin_family("Services with a DNS name.")
             .gauge("sidecar_dns_services")
-            .value(dns.services);
+            .write_unlabelled(dns.services);
         text.begin_family("Truncated answers, which clients request again by TCP.")
             .counter("sidecar_dns_truncated_total")
-            .value(dns.truncated);
+            .write_unlabelled(dns.truncated);
         text.begin_family("Answers that the system could not send.")
             .counter("sidecar_dns_unsent_total")
-            .value(dns.unsent);
+            .write_unlabelled(dns.unsent);
         let mut queries = text
             .begin_family("DNS queries, by type and result.")
             .counter("sidecar_dns_queries_total");

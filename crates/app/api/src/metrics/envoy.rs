@@ -10,10 +10,10 @@ impl Metrics {
         };
         text.begin_family("Whether the xDS server is listening.")
             .gauge("sidecar_envoy_listening")
-            .value(u8::from(envoy.listening.is_some()));
+            .write_unlabelled(u8::from(envoy.listening.is_some()));
         text.begin_family("Connected Envoys.")
             .gauge("sidecar_envoy_streams")
-            .value(envoy.streams.len());
+            .write_unlabelled(envoy.streams.len());
         let unsettled = envoy
             .streams
             .iter()
@@ -21,10 +21,10 @@ impl Metrics {
             .count();
         text.begin_family("Connected Envoys that have not accepted all current resources.")
             .gauge("sidecar_envoy_streams_unsettled")
-            .value(unsettled);
+            .write_unlabelled(unsettled);
         text.begin_family("Streams refused because of the connection limit.")
             .counter("sidecar_envoy_streams_refused_total")
-            .value(envoy.streams_refused);
+            .write_unlabelled(envoy.streams_refused);
         let kinds = ResourceType::ALL.map(ResourceType::as_str);
         let kinds = kinds.map(|kind| (format!("kind=\"{kind}\""), kind));
         text.begin_family("Current resources, by kind.")

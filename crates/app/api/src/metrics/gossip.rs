@@ -18,126 +18,126 @@ impl Metrics {
         }
         text.begin_family("Local health score: 0 is healthy, 7 is the worst.")
             .gauge("sidecar_gossip_health_score")
-            .value(stats.health_score);
+            .write_unlabelled(stats.health_score);
         text.begin_family("Queued membership announcements.")
             .gauge("sidecar_gossip_membership_queue")
-            .value(stats.membership_queue);
+            .write_unlabelled(stats.membership_queue);
         text.begin_family("Queued service records.")
             .gauge("sidecar_gossip_record_queue")
-            .value(stats.user_queue);
+            .write_unlabelled(stats.user_queue);
         text.begin_family("Installed gossip keys; 0 means plain text.")
             .gauge("sidecar_gossip_keys")
-            .value(self.gossip.keys().len());
+            .write_unlabelled(self.gossip.keys().len());
     }
 }
 
 fn write_datagram_metrics(stats: &Stats, text: &mut MetricsText) {
     text.begin_family("Datagrams received.")
         .counter("sidecar_gossip_packets_received_total")
-        .value(stats.packets_in);
+        .write_unlabelled(stats.packets_in);
     text.begin_family("Bytes received in datagrams.")
         .counter("sidecar_gossip_bytes_received_total")
-        .value(stats.bytes_in);
+        .write_unlabelled(stats.bytes_in);
     text.begin_family("Datagrams sent.")
         .counter("sidecar_gossip_packets_sent_total")
-        .value(stats.packets_out);
+        .write_unlabelled(stats.packets_out);
     text.begin_family("Bytes sent in datagrams.")
         .counter("sidecar_gossip_bytes_sent_total")
-        .value(stats.bytes_out);
+        .write_unlabelled(stats.bytes_out);
     text.begin_family("Datagrams that the system could not send.")
         .counter("sidecar_gossip_packets_unsent_total")
-        .value(stats.packets_unsent);
+        .write_unlabelled(stats.packets_unsent);
     text.begin_family("Datagrams from addresses that SIDECAR_GOSSIP_ALLOW does not permit.")
         .counter("sidecar_gossip_packets_not_allowed_total")
-        .value(stats.packets_not_allowed);
+        .write_unlabelled(stats.packets_not_allowed);
     text.begin_family("Messages dropped because the queue was full.")
         .counter("sidecar_gossip_messages_dropped_total")
-        .value(stats.messages_dropped);
+        .write_unlabelled(stats.messages_dropped);
     text.begin_family("Dropped broadcasts.")
         .counter("sidecar_gossip_broadcasts_dropped_total")
-        .value(stats.broadcasts_dropped);
+        .write_unlabelled(stats.broadcasts_dropped);
     text.begin_family("Total duration of gossip rounds, including the sending.")
         .counter("sidecar_gossip_round_seconds_total")
-        .value(stats.gossip_micros as f64 / 1e6);
+        .write_unlabelled(stats.gossip_micros as f64 / 1e6);
     text.begin_family("Gossip rounds, including those without messages.")
         .counter("sidecar_gossip_rounds_total")
-        .value(stats.node.gossip_rounds);
+        .write_unlabelled(stats.node.gossip_rounds);
 }
 
 fn write_stream_metrics(stats: &Stats, text: &mut MetricsText) {
     text.begin_family("Connections accepted.")
         .counter("sidecar_gossip_streams_accepted_total")
-        .value(stats.streams_in);
+        .write_unlabelled(stats.streams_in);
     text.begin_family("Connections refused because of the connection limit.")
         .counter("sidecar_gossip_streams_refused_total")
-        .value(stats.streams_refused);
+        .write_unlabelled(stats.streams_refused);
     text.begin_family("Connections from addresses that SIDECAR_GOSSIP_ALLOW does not permit.")
         .counter("sidecar_gossip_streams_not_allowed_total")
-        .value(stats.streams_not_allowed);
+        .write_unlabelled(stats.streams_not_allowed);
     text.begin_family("Invalid entries in member tables of peers.")
         .counter("sidecar_gossip_entries_skipped_total")
-        .value(stats.entries_skipped);
+        .write_unlabelled(stats.entries_skipped);
     text.begin_family("Connections opened.")
         .counter("sidecar_gossip_streams_opened_total")
-        .value(stats.streams_out);
+        .write_unlabelled(stats.streams_out);
     text.begin_family("Connections that failed.")
         .counter("sidecar_gossip_streams_failed_total")
-        .value(stats.streams_failed);
+        .write_unlabelled(stats.streams_failed);
     text.begin_family("Bytes sent on connections.")
         .counter("sidecar_gossip_stream_bytes_sent_total")
-        .value(stats.stream_bytes_out);
+        .write_unlabelled(stats.stream_bytes_out);
     text.begin_family("State exchanges that this host started.")
         .counter("sidecar_gossip_exchanges_begun_total")
-        .value(stats.exchanges_out);
+        .write_unlabelled(stats.exchanges_out);
     text.begin_family("State exchanges that peers started.")
         .counter("sidecar_gossip_exchanges_answered_total")
-        .value(stats.exchanges_in);
+        .write_unlabelled(stats.exchanges_in);
     text.begin_family("States of peers dropped because the queue was full.")
         .counter("sidecar_gossip_states_dropped_total")
-        .value(stats.states_dropped);
+        .write_unlabelled(stats.states_dropped);
     text.begin_family("Total duration of the state exchanges that this host started.")
         .counter("sidecar_gossip_exchange_seconds_total")
-        .value(stats.exchange_micros as f64 / 1e6);
+        .write_unlabelled(stats.exchange_micros as f64 / 1e6);
 }
 
 fn write_membership_metrics(stats: &Stats, text: &mut MetricsText) {
     let node = &stats.node;
     text.begin_family("Received pings meant for another host name.")
         .counter("sidecar_gossip_pings_for_others_total")
-        .value(node.pings_for_others + stats.stream_pings_for_others);
+        .write_unlabelled(node.pings_for_others + stats.stream_pings_for_others);
     text.begin_family("Successful probes.")
         .counter("sidecar_gossip_probes_succeeded_total")
-        .value(node.probes_succeeded);
+        .write_unlabelled(node.probes_succeeded);
     text.begin_family("Failed probes.")
         .counter("sidecar_gossip_probes_failed_total")
-        .value(node.probes_failed);
+        .write_unlabelled(node.probes_failed);
     text.begin_family(
         "Probes with an extended timeout, because this host seemed to be the problem.",
     )
     .counter("sidecar_gossip_probes_stretched_total")
-    .value(node.probes_stretched);
+    .write_unlabelled(node.probes_stretched);
     text.begin_family("Announcements that changed the member table.")
         .counter("sidecar_gossip_announcements_applied_total")
-        .value(node.announcements_applied);
+        .write_unlabelled(node.announcements_applied);
     text.begin_family("Times that a member was suspected of being dead.")
         .counter("sidecar_gossip_suspicions_total")
-        .value(node.suspicions);
+        .write_unlabelled(node.suspicions);
     text.begin_family("Members that this host declared dead.")
         .counter("sidecar_gossip_deaths_declared_total")
-        .value(node.deaths_declared);
+        .write_unlabelled(node.deaths_declared);
     text.begin_family("Members that died or left, reported by any host.")
         .counter("sidecar_gossip_deaths_applied_total")
-        .value(node.deaths_applied);
+        .write_unlabelled(node.deaths_applied);
     text.begin_family("Times this host refuted being suspect or dead.")
         .counter("sidecar_gossip_refutations_total")
-        .value(node.refutations);
+        .write_unlabelled(node.refutations);
     text.begin_family("Name conflicts: a second address claims the name of a member.")
         .counter("sidecar_gossip_conflicts_total")
-        .value(node.conflicts);
+        .write_unlabelled(node.conflicts);
     text.begin_family("Detected pauses of this process.")
         .counter("sidecar_gossip_late_wakeups_total")
-        .value(node.late_wakeups);
+        .write_unlabelled(node.late_wakeups);
     text.begin_family("Total duration of probes, until their ack or timeout.")
         .counter("sidecar_gossip_probe_seconds_total")
-        .value(node.probe_micros as f64 / 1e6);
+        .write_unlabelled(node.probe_micros as f64 / 1e6);
 }

@@ -10,21 +10,21 @@ impl Metrics {
         };
         text.begin_family("Whether HAProxy runs the current configuration.")
             .gauge("sidecar_haproxy_applied")
-            .value(u8::from(haproxy.state == State::Applied));
+            .write_unlabelled(u8::from(haproxy.state == State::Applied));
         if let Some(is_running) = haproxy.is_running {
             text.begin_family("Whether a HAProxy process is running.")
                 .gauge("sidecar_haproxy_running")
-                .value(u8::from(is_running));
+                .write_unlabelled(u8::from(is_running));
         }
         text.begin_family("Reloads and starts of HAProxy.")
             .counter("sidecar_haproxy_reloads_total")
-            .value(haproxy.reloads);
+            .write_unlabelled(haproxy.reloads);
         text.begin_family("Restarts of HAProxy after it had died.")
             .counter("sidecar_haproxy_revivals_total")
-            .value(haproxy.revivals);
+            .write_unlabelled(haproxy.revivals);
         text.begin_family("Differences found in HAProxy's state and repaired, in runtime mode.")
             .counter("sidecar_haproxy_repairs_total")
-            .value(haproxy.repairs);
+            .write_unlabelled(haproxy.repairs);
         let mut failures = text
             .begin_family("Failed HAProxy operations, by step.")
             .counter("sidecar_haproxy_failures_total");

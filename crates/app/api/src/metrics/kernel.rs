@@ -10,31 +10,31 @@ impl Metrics {
         };
         text.begin_family("Whether the kernel has the current routes.")
             .gauge("sidecar_kernel_applied")
-            .value(u8::from(kernel.state == KernelState::Applied));
+            .write_unlabelled(u8::from(kernel.state == KernelState::Applied));
         text.begin_family("Services that the kernel serves.")
             .gauge("sidecar_kernel_services")
-            .value(kernel.services);
+            .write_unlabelled(kernel.services);
         text.begin_family("Services in mode tcp that the built-in proxy serves.")
             .gauge("sidecar_kernel_services_left_to_builtin")
-            .value(kernel.left_to_builtin.len());
+            .write_unlabelled(kernel.left_to_builtin.len());
         text.begin_family("Dead endpoints, whose connections are terminated.")
             .gauge("sidecar_kernel_dead_endpoints")
-            .value(kernel.dead_endpoints);
+            .write_unlabelled(kernel.dead_endpoints);
         text.begin_family("Batches of changes that the kernel accepted.")
             .counter("sidecar_kernel_transactions_total")
-            .value(kernel.transactions);
+            .write_unlabelled(kernel.transactions);
         text.begin_family("Batches of changes that the kernel rejected.")
             .counter("sidecar_kernel_failures_total")
-            .value(kernel.failures);
+            .write_unlabelled(kernel.failures);
         text.begin_family("Times that the BPF programs were found detached.")
             .counter("sidecar_kernel_repairs_total")
-            .value(kernel.repairs);
+            .write_unlabelled(kernel.repairs);
         text.begin_family("Total time spent applying route changes to the kernel.")
             .counter("sidecar_kernel_apply_seconds_total")
-            .value(kernel.apply_total.as_secs_f64());
+            .write_unlabelled(kernel.apply_total.as_secs_f64());
         text.begin_family("Duration of the last change.")
             .gauge("sidecar_kernel_last_apply_seconds")
-            .value(kernel.last_apply.as_secs_f64());
+            .write_unlabelled(kernel.last_apply.as_secs_f64());
         let tcp = kernel.ports.iter().map(|port| (port, ""));
         let udp = kernel.udp_ports.iter().map(|port| (port, UDP_LABEL));
         let endpoints = tcp.chain(udp).flat_map(|((service_port, port), protocol)| {

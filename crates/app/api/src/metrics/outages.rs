@@ -7,7 +7,8 @@ use routes::View;
 
 use super::{MetricsText, escape_label};
 use crate::schema::{
-    Condition, ConditionContext, Counts, ServiceState, ServiceSummary, instances_by_service,
+    ConditionContext, InstanceCounts, ServiceCondition, ServiceState, ServiceSummary,
+    instances_by_service,
 };
 
 /// Maximum number of services that get their own time series.
@@ -46,7 +47,7 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
         .add_each(&services, |counts| counts.unhealthy);
     text.begin_family("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
-        .value(omitted);
+        .write_unlabelled(omitted);
     render_causes(view, &by_name, text);
 }
 
@@ -56,15 +57,15 @@ fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut Metri
             "1 for each reason why a service is down or degraded, with its code in the API.",
         )
         .gauge("sidecar_service_cause");
-    let expected = ConditionContext::new(&view.catalog, &view.host.homes);
+    let context = ConditionContext::new(&view.catalog, &view.host.homes);
     let faulty = by_name.iter().filter(|(_, instances)| {
         matches!(
-            Condition::from_instances(instances, &expected, false),
-            Condition::Down | Condition::Degraded
+            ServiceCondition::from_instances(instances, &context, false),
+            ServiceCondition::Down | ServiceCondition::Degraded
         )
     });
     for (name, instances) in faulty.take(SERVICES_WITH_SERIES_MAX) {
-        for cause in ServiceSummary::from_instances(name, instances, &view.routes, &expected).causes
+        for cause in ServiceSummary::from_instances(name, instances, &view.routes, &context).causes
         {
             series.add(
                 format_args!(
@@ -82,13 +83,13 @@ fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut Metri
 fn labelled_instance_counts(
     snapshot: &Snapshot,
     by_name: &InstancesByService<'_>,
-) -> Vec<(String, Counts)> {
+) -> Vec<(String, InstanceCounts)> {
     let services = by_name
         .iter()
         .map(|(name, instances)| {
             (
                 name,
-                Counts::from_instances(snapshot, instances.iter().copied()),
+                InstanceCounts::from_instances(snapshot, instances.iter().copied()),
             )
         })
         .filter(|(_, counts)| counts.state() != ServiceState::Removed);

@@ -24,20 +24,20 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     write_ports(&ports, text);
     text.begin_family("Endpoints without series of their own, because there are too many.")
         .gauge("sidecar_proxy_endpoints_omitted")
-        .value(total - endpoints.len());
+        .write_unlabelled(total - endpoints.len());
     write_endpoints(&endpoints, text);
     write_requests(&endpoints, text);
     text.begin_family(
         "Lines missing from the access log because they could not be written fast enough.",
     )
     .counter("sidecar_proxy_access_lines_dropped_total")
-    .value(plane.access_lines_dropped);
+    .write_unlabelled(plane.access_lines_dropped);
     text.begin_family("Panics in the built-in proxy.")
         .counter("sidecar_proxy_panics_total")
-        .value(plane.panics);
+        .write_unlabelled(plane.panics);
     text.begin_family("UDP sessions that ended early to make room.")
         .counter("sidecar_proxy_udp_sessions_evicted_total")
-        .value(plane.udp_sessions_evicted);
+        .write_unlabelled(plane.udp_sessions_evicted);
     if let Some(tunnels) = &plane.tunnels {
         write_tunnels(tunnels, text);
     }
@@ -67,31 +67,31 @@ fn endpoints_with_series<'a>(
 fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
     text.begin_family("TLS connections to and from other hosts, idle ones included.")
         .gauge("sidecar_tunnel_connections_open")
-        .value(tunnels.connections_open);
+        .write_unlabelled(tunnels.connections_open);
     text.begin_family("Successful handshakes, in both directions.")
         .counter("sidecar_tunnel_handshakes_total")
-        .value(tunnels.handshakes_total);
+        .write_unlabelled(tunnels.handshakes_total);
     text.begin_family("Incoming handshakes that failed, such as those without a valid key.")
         .counter("sidecar_tunnel_handshakes_rejected_total")
-        .value(tunnels.rejected_total);
+        .write_unlabelled(tunnels.rejected_total);
     text.begin_family("Incoming handshakes closed to make room.")
         .counter("sidecar_tunnel_handshakes_refused_total")
-        .value(tunnels.handshakes_refused);
+        .write_unlabelled(tunnels.handshakes_refused);
     text.begin_family("Open streams from other hosts to instances of this one.")
         .gauge("sidecar_tunnel_streams_open")
-        .value(tunnels.streams_open);
+        .write_unlabelled(tunnels.streams_open);
     text.begin_family("Streams that other hosts requested.")
         .counter("sidecar_tunnel_streams_total")
-        .value(tunnels.streams_total);
+        .write_unlabelled(tunnels.streams_total);
     text.begin_family("Streams refused because the instance is unknown or unreachable.")
         .counter("sidecar_tunnel_streams_refused_total")
-        .value(tunnels.streams_refused);
+        .write_unlabelled(tunnels.streams_refused);
     text.begin_family("Bytes from other hosts to instances of this one.")
         .counter("sidecar_tunnel_to_instances_bytes_total")
-        .value(tunnels.to_instances_bytes);
+        .write_unlabelled(tunnels.to_instances_bytes);
     text.begin_family("Bytes from instances of this host to other hosts.")
         .counter("sidecar_tunnel_to_hosts_bytes_total")
-        .value(tunnels.to_hosts_bytes);
+        .write_unlabelled(tunnels.to_hosts_bytes);
 }
 
 fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
@@ -127,14 +127,14 @@ fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
     text.begin_family("Retries of requests, at the same or another endpoint.")
         .counter("sidecar_proxy_retries_total")
         .add_each(ports, |port| port.retries_total);
-    let mut own_answers = text
+    let mut proxy_responses = text
         .begin_family(
             "Responses that the proxy generated because no endpoint responded, by status.",
         )
         .counter("sidecar_proxy_own_answers_total");
     for (labels, port) in ports {
         for (code, count) in &port.own_answers {
-            own_answers.add(format_args!("{labels},code=\"{code}\""), count);
+            proxy_responses.add(format_args!("{labels},code=\"{code}\""), count);
         }
     }
 }

@@ -29,7 +29,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive reports without an error after which the statsd server counts as
 /// reachable. One is not enough, as a UDP error shows up only on a later send.
-const REPORTS_UNTIL_REACHABLE: u32 = 3;
+const SUCCESSES_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const PACKET_BYTES_MAX: usize = 1400;
 
@@ -85,7 +85,7 @@ impl StatsdSender {
         match sent {
             Ok(()) => {
                 self.consecutive_successes += 1;
-                if self.consecutive_successes >= REPORTS_UNTIL_REACHABLE {
+                if self.consecutive_successes >= SUCCESSES_UNTIL_REACHABLE {
                     self.reporter.set(None);
                 }
             }

@@ -15,7 +15,7 @@ use super::{image::ExecutableImage, samples::Stack};
 #[derive(Clone, PartialEq, Message)]
 struct ProfileProto {
     #[prost(message, repeated, tag = "1")]
-    sample_types: Vec<Unit>,
+    sample_types: Vec<SampleValueType>,
     #[prost(message, repeated, tag = "2")]
     samples: Vec<Sample>,
     #[prost(message, repeated, tag = "3")]
@@ -31,13 +31,13 @@ struct ProfileProto {
     #[prost(int64, tag = "10")]
     duration_nanos: i64,
     #[prost(message, optional, tag = "11")]
-    period_type: Option<Unit>,
+    period_type: Option<SampleValueType>,
     #[prost(int64, tag = "12")]
     period: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Unit {
+struct SampleValueType {
     #[prost(int64, tag = "1")]
     kind: i64,
     #[prost(int64, tag = "2")]
@@ -79,11 +79,11 @@ struct Location {
     #[prost(uint64, tag = "3")]
     address: u64,
     #[prost(message, repeated, tag = "4")]
-    lines: Vec<Line>,
+    lines: Vec<SourceLine>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Line {
+struct SourceLine {
     #[prost(uint64, tag = "1")]
     function: u64,
 }
@@ -112,7 +112,7 @@ impl Profile {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
         let mut profile = Self::default();
         profile.intern("");
-        let mut unit = |kind, unit| Unit {
+        let mut unit = |kind, unit| SampleValueType {
             kind: profile.intern(kind),
             unit: profile.intern(unit),
         };
@@ -169,7 +169,7 @@ impl Profile {
             // Addresses outside the executable's code, such as the vDSO, belong to no mapping.
             mapping: if is_code { mapping } else { 0 },
             address,
-            lines: Vec::from_iter(function.map(|function| Line { function })),
+            lines: Vec::from_iter(function.map(|function| SourceLine { function })),
         });
         id
     }

@@ -4,7 +4,7 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{GuestState, HostProblem, InvitationState};
+use super::{GuestState, HostKeyChangeProblem, InvitationState};
 
 /// The recent invitations and guests, and all expulsions, oldest first. Empty for an agent without
 /// a join line.
@@ -80,7 +80,8 @@ pub struct Expulsion {
 
 /// Result of a request to join a cluster with a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Joined {
+#[schemars(rename = "Joined")]
+pub struct JoinResponse {
     /// True if the agent has stored the join line and is restarting to use it. False if the host
     /// was already a member of that cluster.
     pub restarts: bool,
@@ -93,7 +94,8 @@ pub struct Joined {
 
 /// Outcome of an expulsion.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Expelled {
+#[schemars(rename = "Expelled")]
+pub struct ExpelResponse {
     pub name: String,
     pub fingerprints: Vec<String>,
     /// Whether the gossip key has changed.
@@ -103,7 +105,7 @@ pub struct Expelled {
     /// Hosts that are currently not members. They learn of the expulsion when they return.
     pub away: Vec<String>,
     /// The remaining hosts, which have not confirmed the expulsion.
-    pub unconfirmed: Vec<HostProblem>,
+    pub unconfirmed: Vec<HostKeyChangeProblem>,
     /// Number of open invitations that were cancelled.
     pub cancelled_invitations: usize,
     /// Whether a guest was expelled rather than a host. The gossip key does not change for a guest.

@@ -10,8 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentStatus, CheckStatus, ClusterStatus, Counts, GuestStatus, HostCounts, PlaneKind, Remarked,
-    SourceStatus, StandInDirectory,
+    AgentStatus, CheckStatus, ClusterStatus, DataPlaneName, GuestStatus, HostCounts,
+    InstanceCounts, SourceStatus, StandInDirectory, SubjectDiagnostics,
 };
 use crate::webhooks::ListenerStatus;
 
@@ -31,9 +31,9 @@ pub struct Overview {
     pub version: u64,
     #[serde(flatten)]
     pub status: AgentStatus,
-    pub proxy: Plane,
+    pub proxy: DataPlaneInfo,
     pub hosts: HostCounts,
-    pub instances: Counts,
+    pub instances: InstanceCounts,
     /// Number of services with at least one instance that is not removed.
     pub services: usize,
     /// Whether clients with public addresses need a token to read. Missing if false, and for older
@@ -55,9 +55,10 @@ impl Overview {
 /// The data plane of a host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Plane {
+#[schemars(rename = "Plane")]
+pub struct DataPlaneInfo {
     #[schemars(extend("enum" = drivers::kinds::DataPlaneKind::ALL.map(drivers::kinds::DataPlaneKind::name)))]
-    pub plane: PlaneKind,
+    pub plane: DataPlaneName,
     /// IP address at which this host serves the service ports; null without a data plane.
     pub bind_ip: Option<IpAddr>,
     /// The directory through which stand-ins (containers that forward to a service on other hosts)
@@ -69,7 +70,8 @@ pub struct Plane {
 /// Status of each part of an agent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Local {
+#[schemars(rename = "Local")]
+pub struct LocalStatusResponse {
     /// Whether the response is redacted, because the client is remote and has no token. A redacted
     /// response omits the discovery warnings (`remarks`), and the arguments, notices, output and
     /// problem details of health checks. Missing if false.
@@ -78,7 +80,7 @@ pub struct Local {
     /// Current problems, failures first.
     pub problems: Vec<Problem>,
     pub sources: BTreeMap<String, SourceStatus>,
-    pub remarks: Vec<Remarked>,
+    pub remarks: Vec<SubjectDiagnostics>,
     /// Health checks, by ID of the instance.
     pub checks: BTreeMap<String, CheckStatus>,
     /// Webhooks, by name.
@@ -148,7 +150,8 @@ pub enum CommandAccess {
 /// Readiness of an agent.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "status", rename_all = "lowercase")]
-pub enum Ready {
+#[schemars(rename = "Ready")]
+pub enum ReadyResponse {
     Ready,
     Waiting {
         /// The agent's components that are not ready yet.

@@ -3,12 +3,12 @@
 
 use sys::text::format_list_up_to;
 
-use super::{Cause, CauseCode, ServiceSummary};
+use super::{CauseCode, OutageCause, ServiceSummary};
 
 /// Maximum number of hosts that a cause names.
-const HOSTS_NAMED_MAX: usize = 3;
+const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
-impl Cause {
+impl OutageCause {
     /// The cause shown for a service that is down because it has callers but no instance left.
     pub const STOPPED_TEXT: &str = "it was stopped or removed, and still has callers";
     /// The cause shown for a service that is known only from its traffic. It may never have run.
@@ -18,12 +18,12 @@ impl Cause {
 impl ServiceSummary {
     /// Returns the causes that the agent sent or, if there are none, derives them from the other
     /// fields.
-    pub fn causes(&self) -> Vec<Cause> {
+    pub fn causes(&self) -> Vec<OutageCause> {
         if !self.causes.is_empty() {
             return self.causes.clone();
         }
         let mut causes = Vec::new();
-        let mut add = |code, text| causes.push(Cause { code, text });
+        let mut add = |code, text| causes.push(OutageCause { code, text });
         let dead: Vec<_> = self.dead_hosts.difference(&self.second_copies).collect();
         match (&dead[..], &self.empty_home) {
             ([], Some(home)) if self.is_down() => add(
@@ -36,13 +36,13 @@ impl ServiceSummary {
                 CauseCode::DeadHost,
                 format!(
                     "hosts {} are dead",
-                    format_list_up_to(dead, HOSTS_NAMED_MAX)
+                    format_list_up_to(dead, HOSTS_IN_MESSAGE_MAX)
                 ),
             ),
         }
         let copies: Vec<_> = self.second_copies.difference(&self.dead_hosts).collect();
         if !copies.is_empty() {
-            let hosts = format_list_up_to(copies, HOSTS_NAMED_MAX);
+            let hosts = format_list_up_to(copies, HOSTS_IN_MESSAGE_MAX);
             add(
                 CauseCode::SecondCopy,
                 format!("a second copy on {hosts} gets no callers"),
@@ -59,9 +59,9 @@ impl ServiceSummary {
             }
         }
         if causes.is_empty() && self.is_down() {
-            causes.push(Cause {
+            causes.push(OutageCause {
                 code: CauseCode::Stopped,
-                text: Cause::STOPPED_TEXT.to_owned(),
+                text: OutageCause::STOPPED_TEXT.to_owned(),
             });
         }
         causes

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use catalog::{Homes, Service, Snapshot};
 
-use super::{Condition, Counts, ServiceState, ServiceSummary};
+use super::{InstanceCounts, ServiceCondition, ServiceState, ServiceSummary};
 
 /// The cluster-wide state against which each service's condition is evaluated.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl<'a> ConditionContext<'a> {
         let mut called = BTreeSet::new();
         for record in snapshot.services().filter(|record| !record.is_tombstone()) {
             if let Some(project) = record.project() {
-                for service in record.traits.project_services() {
+                for service in record.tags.project_services() {
                     called.insert((project, service));
                 }
             }
@@ -46,17 +46,17 @@ impl<'a> ConditionContext<'a> {
         let mut ports = record.port_list().iter();
         // Ignore ports that refuse connections: a background worker inherits the exposed ports of
         // its image without listening on them.
-        ports.any(|port| port.is_routed_by_name() && !record.traits.is_refusing_port(port.port))
+        ports.any(|port| port.is_routed_by_name() && !record.tags.is_non_listening_port(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
 }
 
-impl Condition {
+impl ServiceCondition {
     /// Evaluates a service's condition from its listed instances. `has_failing_calls` comes from
     /// the cluster's traffic statistics.
     pub(crate) fn from_instances(
         instances: &[&Arc<Service>],
-        expected: &ConditionContext<'_>,
+        context: &ConditionContext<'_>,
         has_failing_calls: bool,
     ) -> Self {
         // Tell labelled containers from unlabelled ones: without Sidecar labels, a container's
@@ -66,14 +66,14 @@ impl Condition {
             record.name != record.image || ports.any(|port| port.service_port > 0)
         };
         let usable = instances.iter().copied();
-        let usable = usable.filter(|record| !expected.homes.excludes_from_routing(record));
-        let counts = Counts::from_instances(expected.snapshot, usable);
+        let usable = usable.filter(|record| !context.homes.excludes_from_routing(record));
+        let counts = InstanceCounts::from_instances(context.snapshot, usable);
         let is_called =
-            has_failing_calls || instances.iter().any(|record| expected.has_callers(record));
+            has_failing_calls || instances.iter().any(|record| context.has_callers(record));
         Self::from_counts(counts, instances.iter().any(is_labelled), is_called)
     }
 
-    fn from_counts(counts: Counts, is_labelled: bool, is_called: bool) -> Self {
+    fn from_counts(counts: InstanceCounts, is_labelled: bool, is_called: bool) -> Self {
         let should_run = is_labelled || counts.unhealthy > 0;
         match counts.state() {
             ServiceState::Up if should_run && counts.unhealthy + counts.down > 0 => Self::Degraded,
@@ -88,14 +88,14 @@ impl Condition {
 impl ServiceSummary {
     /// Returns the service's condition. Agents before 0.5.0 do not send one, so it is then derived
     /// from the instance counts, assuming that a service with ports has Sidecar labels.
-    pub fn condition(&self) -> Condition {
+    pub fn condition(&self) -> ServiceCondition {
         let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
         self.condition
-            .unwrap_or_else(|| Condition::from_counts(self.instances, has_ports, false))
+            .unwrap_or_else(|| ServiceCondition::from_counts(self.instances, has_ports, false))
     }
 
     /// Returns whether the service is shown as down.
     pub fn is_down(&self) -> bool {
-        self.condition() == Condition::Down
+        self.condition() == ServiceCondition::Down
     }
 }

@@ -44,7 +44,8 @@ pub struct Changes<C = Change> {
 
 /// The first event of a stream.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Hello {
+#[schemars(rename = "Hello")]
+pub struct HelloEvent {
     /// Identifier of the agent's current run, which is the first part of each change ID.
     pub epoch: String,
     /// ID of the latest change.
@@ -58,7 +59,8 @@ pub struct Hello {
 
 /// The event that tells a client that it has missed changes.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Reset {
+#[schemars(rename = "Reset")]
+pub struct ResetEvent {
     /// ID of the change after which the stream continues.
     pub last: String,
 }
@@ -75,20 +77,22 @@ pub struct AgentEvent {
 /// Traffic counters of this host's data plane, totalled since it started. To get a rate, take the
 /// difference between two events.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Traffic {
+#[schemars(rename = "Traffic")]
+pub struct TrafficEvent {
     pub at: Timestamp,
     /// Reason why there are no traffic statistics; otherwise null.
     pub trouble: Option<String>,
-    pub ports: Vec<TrafficPort>,
+    pub ports: Vec<ServicePortTraffic>,
     /// Traffic through this host's stand-ins (containers that forward to a service on other hosts),
     /// with the container's port as `service_port`. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub named_ports: Vec<TrafficPort>,
+    pub named_ports: Vec<ServicePortTraffic>,
 }
 
 /// Traffic of a ServicePort. Values that a data plane does not provide are null.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct TrafficPort {
+#[schemars(rename = "TrafficPort")]
+pub struct ServicePortTraffic {
     pub service_port: u16,
     /// Name of the service; only for an entry of `named_ports`.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -16,12 +16,13 @@ pub struct Explanation {
     pub host: String,
     /// Whether traffic reaches the requested port, or at least one of the selected instances.
     pub routed: bool,
-    pub parts: Vec<Part>,
+    pub parts: Vec<ExplanationSection>,
 }
 
 /// Explanation of one instance, or of one port.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Part {
+#[schemars(rename = "Part")]
+pub struct ExplanationSection {
     pub title: String,
     pub routed: bool,
     /// The steps of the explanation, in order from the container to the client.

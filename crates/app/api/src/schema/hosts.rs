@@ -6,7 +6,7 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Counts, HostKind, HostState};
+use super::{HostKind, HostState, InstanceCounts};
 
 /// All hosts that an agent knows, sorted by name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -58,7 +58,7 @@ pub struct Host {
     pub last_updated: Option<String>,
     /// Latest change of the host's records; null if there was none.
     pub last_changed: Option<Timestamp>,
-    pub instances: Counts,
+    pub instances: InstanceCounts,
     /// IDs of the instances that a dead host had; otherwise missing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub down_instances: Vec<String>,
@@ -66,7 +66,8 @@ pub struct Host {
 
 /// Result of the command to forget a dead host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct ForgottenHost {
+#[schemars(rename = "ForgottenHost")]
+pub struct ForgetHostResponse {
     pub name: String,
     /// Agents that did not respond, or whose version lacks the command.
     pub unconfirmed: Vec<String>,

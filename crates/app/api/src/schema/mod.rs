@@ -22,10 +22,10 @@ pub use cluster_state::status::{
     ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
     UnreachablePeer,
 };
-pub use discovery::{Remarked, SourceStatus};
+pub use discovery::{SourceStatus, SubjectDiagnostics};
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
-pub use proxy::calls::Unit;
+pub use proxy::calls::CallUnit;
 pub use sys::json::encode_text as encode;
 pub use traffic::{
     CallerKind, CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary,

@@ -41,7 +41,8 @@ impl From<Problem> for ClusterProblem {
 
 /// Result of recording a deploy.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct DeployNoted {
+#[schemars(rename = "DeployNoted")]
+pub struct RecordDeployResult {
     /// Whether the deploy record was saved, so that it survives a restart of the agent.
     pub saved: bool,
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Mode, RouteObstacle, Transport};
+use super::{Mode, Transport, UnroutedReason};
 
 /// The routes of a host, and the address at which it serves them.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
@@ -32,7 +32,7 @@ pub struct Routes {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub named_routes: Vec<Route>,
     #[serde(default)]
-    pub excluded: Vec<Exclusion>,
+    pub excluded: Vec<ExcludedInstance>,
 }
 
 /// The instances that a ServicePort leads to.
@@ -60,13 +60,14 @@ pub struct Route {
     /// Load-balancing settings. Missing unless an instance has the label `Sticky`, `SidecarBackup`
     /// or `OnUnhealthy`; if one does, the built-in proxy serves the route.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub balancing: Option<Balancing>,
+    pub balancing: Option<RouteBalancing>,
 }
 
 /// Effect of the labels `Sticky`, `SidecarBackup` and `OnUnhealthy` on a route.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Balancing {
+#[schemars(rename = "Balancing")]
+pub struct RouteBalancing {
     /// The value of `Sticky` that applies.
     pub sticky: Option<String>,
     /// Whether open connections to an instance are closed when it fails.
@@ -95,7 +96,8 @@ pub struct Endpoint {
 /// mode conflicts with that of other instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Exclusion {
+#[schemars(rename = "Exclusion")]
+pub struct ExcludedInstance {
     /// The service port of the route. It is 0 for a route by Compose service name, which has no
     /// service port.
     pub service_port: u16,
@@ -105,22 +107,26 @@ pub struct Exclusion {
     pub hostname: String,
     pub id: String,
     #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel", "second-copy"]))]
-    pub reason: RouteObstacle,
+    pub reason: UnroutedReason,
     /// The reason as a sentence.
     pub explanation: String,
 }
 
-impl Exclusion {
+impl ExcludedInstance {
     /// Returns whether the reason is the lack of a tunnel.
     pub(crate) fn needs_tunnel(&self) -> bool {
-        matches!(self.reason, RouteObstacle::NoKey | RouteObstacle::NoTunnel)
+        matches!(
+            self.reason,
+            UnroutedReason::NoKey | UnroutedReason::NoTunnel
+        )
     }
 }
 
 /// Ports and endpoints of the built-in proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Proxy {
+#[schemars(rename = "Proxy")]
+pub struct BuiltinProxyStats {
     pub connections_open: usize,
     pub connections_max: usize,
     pub accept_failures: u64,
@@ -134,14 +140,15 @@ pub struct Proxy {
     pub stand_ins: BTreeMap<String, Vec<ProxyPort>>,
     /// Tunnel statistics; missing without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tunnels: Option<Tunnels>,
+    pub tunnels: Option<ProxyTunnelStats>,
 }
 
 /// Statistics of the built-in proxy's tunnels between hosts. A stream leads from another host to an
 /// instance on this host. It carries either one connection, or all UDP sessions of that host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Tunnels {
+#[schemars(rename = "Tunnels")]
+pub struct ProxyTunnelStats {
     /// Number of open TLS connections to and from other hosts, idle ones included.
     pub connections_open: u64,
     pub handshakes_total: u64,
@@ -165,7 +172,7 @@ pub struct ProxyPort {
     pub listening: bool,
     /// How clients' connections reach the proxy (the interception mode), while the port is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub intake: Option<routes::Intake>,
+    pub intake: Option<routes::InterceptionMode>,
     /// Reason why the port is not open.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
@@ -209,14 +216,15 @@ pub struct ProxyEndpoint {
     pub sent_bytes: u64,
     pub received_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub requests: Option<Requests>,
+    pub requests: Option<EndpointRequestStats>,
 }
 
 /// Statistics of the requests to an endpoint. Latency quantiles are approximate: each is the upper
 /// bound of the histogram bucket that contains it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Requests {
+#[schemars(rename = "Requests")]
+pub struct EndpointRequestStats {
     pub by_class: BTreeMap<String, u64>,
     pub failed: u64,
     pub mean_ms: Option<f64>,

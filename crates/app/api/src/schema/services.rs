@@ -11,7 +11,7 @@ use super::{CauseCode, Mode};
 /// Number of instances by status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ByStatus")]
-pub struct Counts {
+pub struct InstanceCounts {
     pub alive: u64,
     pub unhealthy: u64,
     pub unknown: u64,
@@ -38,7 +38,8 @@ pub enum ServiceState {
 /// The condition of a service, as the CLI and the web UI show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Condition {
+#[schemars(rename = "Condition")]
+pub enum ServiceCondition {
     /// The service has a healthy instance, and none that fails or is on a dead host.
     Up,
     /// The service has a healthy instance, and one that fails or is on a dead host.
@@ -51,7 +52,8 @@ pub enum Condition {
 
 /// A reason why instances of a service get no calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Cause {
+#[schemars(rename = "Cause")]
+pub struct OutageCause {
     /// Machine-readable reason. For `unhealthy`, the instance's details have the failed health
     /// check.
     #[schemars(extend("enum" = CauseCode::WORDS))]
@@ -60,8 +62,8 @@ pub struct Cause {
     pub text: String,
 }
 
-impl Counts {
-    /// Headings of [`Counts::table_cells`].
+impl InstanceCounts {
+    /// Headings of [`InstanceCounts::table_cells`].
     pub const TABLE_HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
 
     /// Counts instances of a snapshot.
@@ -137,12 +139,12 @@ pub struct ServiceSummary {
     /// The condition that the CLI and the web UI show; missing before version 0.5.0. Stopped
     /// services whose calls fail are additionally marked `down` in the traffic summary.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Condition")]
-    pub condition: Option<Condition>,
+    #[schemars(with = "ServiceCondition")]
+    pub condition: Option<ServiceCondition>,
     /// Why some instances get no traffic. Missing if all get traffic, and before version 0.6.0.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub causes: Vec<Cause>,
-    pub instances: Counts,
+    pub causes: Vec<OutageCause>,
+    pub instances: InstanceCounts,
     /// Number of hosts with at least one instance that is not a tombstone.
     pub hosts: usize,
     /// Dead hosts that had instances of the service.

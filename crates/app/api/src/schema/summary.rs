@@ -8,7 +8,7 @@ use std::{
 use catalog::{Protocol, Service, Snapshot};
 use routes::Routes;
 
-use super::{Condition, ConditionContext, Counts, ServiceSummary, proxy_mode_of};
+use super::{ConditionContext, InstanceCounts, ServiceCondition, ServiceSummary, proxy_mode_of};
 
 impl ServiceSummary {
     /// Summarises a service. `instances` are all its instances, including removed ones and those of
@@ -17,9 +17,9 @@ impl ServiceSummary {
         name: &str,
         instances: &[&Arc<Service>],
         routes: &Routes,
-        expected: &ConditionContext<'_>,
+        context: &ConditionContext<'_>,
     ) -> Self {
-        let (snapshot, homes) = (expected.snapshot, expected.homes);
+        let (snapshot, homes) = (context.snapshot, context.homes);
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
         let down = || {
@@ -30,7 +30,7 @@ impl ServiceSummary {
         let ports = existing()
             .chain(down())
             .flat_map(|record| record.port_list());
-        let counts = Counts::from_instances(snapshot, instances.iter().copied());
+        let counts = InstanceCounts::from_instances(snapshot, instances.iter().copied());
         let named_ports = ports.clone().filter(|port| port.is_routed_by_name());
         let service_ports = ports.map(|port| port.service_port);
         let numbered = service_ports
@@ -69,7 +69,7 @@ impl ServiceSummary {
         let mut summary = Self {
             name: name.to_owned(),
             state: counts.state(),
-            condition: Some(Condition::from_instances(instances, expected, false)),
+            condition: Some(ServiceCondition::from_instances(instances, context, false)),
             causes: Vec::new(),
             instances: counts,
             hosts: hosts.len(),

@@ -51,7 +51,7 @@ pub(super) struct WebhookWorker {
     status: ListenerStatus,
     /// The `LastChanged` time of the last catalog state that was sent, whether or not the listener
     /// accepted it; initially the Unix epoch.
-    sent: Timestamp,
+    last_sent_timestamp: Timestamp,
     /// Rate-limits the log warning about missed changes.
     lag: RepeatedFailure,
 }
@@ -86,7 +86,7 @@ impl WebhookWorker {
             changes: Cursor::new(&settings.changes),
             cookies: Cookies::new(&settings.hostname, SystemTime::now().into()),
             status,
-            sent: Timestamp::EPOCH,
+            last_sent_timestamp: Timestamp::EPOCH,
             lag: RepeatedFailure::default(),
         }
     }
@@ -112,17 +112,17 @@ impl WebhookWorker {
     async fn deliver(&mut self, mut change: Change) {
         let (mut failures, mut backoff) = (0, RETRY_BACKOFF);
         let mut reporter = Reporter::default();
-        while let Err(trouble) = self.post(&change).await {
+        while let Err(error) = self.post(&change).await {
             failures += 1;
             self.status.failed += 1;
-            self.status.trouble = Some(trouble.clone());
+            self.status.trouble = Some(error.clone());
             self.publish_status();
             if failures >= RETRY_DELAYS.len() {
                 let (name, url) = (&self.name, &self.status.url);
                 let what = format!("listener {name} does not accept events");
                 let remedy = format!("start the program at {url}, or correct the URL");
                 let problem = Problem::failed("listener", what).about(name);
-                reporter.set([problem.because(trouble).fix(remedy)]);
+                reporter.set([problem.because(error).fix(remedy)]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
             tokio::time::sleep(quick.unwrap_or_else(|| backoff.next_delay())).await;
@@ -167,14 +167,17 @@ impl WebhookWorker {
     async fn post(&mut self, change: &Change) -> Result<(), String> {
         let view = self.settings.views_rx.borrow().clone();
         let snapshot = match local_state::is_local_url(&self.url, &view.host) {
-            true => Arc::new(local_state::for_local_client(&view.catalog, &view.host)),
+            true => Arc::new(local_state::snapshot_for_local_client(
+                &view.catalog,
+                &view.host,
+            )),
             false => view.catalog.clone(),
         };
         let change = Change {
-            time: change.time.max(self.sent.next()),
+            time: change.time.max(self.last_sent_timestamp.next_nanosecond()),
             ..change.clone()
         };
-        self.sent = snapshot.last_changed;
+        self.last_sent_timestamp = snapshot.last_changed;
         let body = json::encode_change_event(&snapshot, &change);
         let (client, cookie) = (&self.settings.client, self.cookies.header());
         let posted = client.post_json(&self.url, &cookie, body, REQUEST_TIMEOUT);

@@ -86,7 +86,7 @@ pub struct WebhookSettings {
 /// The active listeners, each with its worker.
 pub struct WebhookDispatcher {
     settings: Arc<WebhookSettings>,
-    fixed: WebhookUrls,
+    configured_urls: WebhookUrls,
     /// URL and task by name. Dropping a task aborts it.
     workers: HashMap<String, (String, AbortOnDropHandle<()>)>,
 }
@@ -105,7 +105,7 @@ impl WebhookDispatcher {
         }
         let mut dispatcher = Self {
             settings: Arc::new(settings),
-            fixed,
+            configured_urls: fixed,
             workers: HashMap::new(),
         };
         dispatcher.update(WebhookUrls::new());
@@ -128,7 +128,7 @@ impl WebhookDispatcher {
 
     /// Starts and stops workers to match the configured listeners plus `wanted`.
     fn update(&mut self, mut wanted: WebhookUrls) {
-        wanted.extend(self.fixed.clone());
+        wanted.extend(self.configured_urls.clone());
         self.workers.retain(|name, (url, _)| {
             let stays = wanted.get(name) == Some(url);
             if !stays {

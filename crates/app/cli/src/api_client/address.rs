@@ -29,7 +29,7 @@ const TOKEN_BYTES_MAX: usize = 4096;
 
 /// Which agent to ask.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Connection {
+pub(crate) struct ConnectionFlags {
     /// Address of the agent; default: SIDECAR_ADDR, or else the agent of this host.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(crate) addr: Option<String>,
@@ -111,13 +111,13 @@ impl AgentEndpoint {
 
     /// Returns the endpoint on another host with the same port, scheme and credentials.
     pub(crate) fn with_host(&self, host: &str) -> Self {
-        let mut place = self.clone();
-        host.clone_into(&mut place.address.host);
-        place
+        let mut endpoint = self.clone();
+        host.clone_into(&mut endpoint.address.host);
+        endpoint
     }
 }
 
-impl Connection {
+impl ConnectionFlags {
     /// Returns the endpoint that the flags and variables select. `agents` are the API addresses of
     /// this host's agents.
     pub(crate) fn endpoint(
@@ -242,10 +242,10 @@ fn local_agent_address(
     http_bind: Option<&String>,
     agents: &[SocketAddr],
 ) -> Result<(SocketAddr, Vec<SocketAddr>), Error> {
-    let mut agents: Vec<SocketAddr> = agents.iter().copied().map(connect_address).collect();
+    let mut agents: Vec<SocketAddr> = agents.iter().copied().map(local_connect_address).collect();
     let default = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), DEFAULT_API_PORT);
     let own = match (http_bind, agents.as_slice()) {
-        (Some(text), _) => connect_address(text.parse().map_err(|_| {
+        (Some(text), _) => local_connect_address(text.parse().map_err(|_| {
             let why = "expected IP:PORT; or set the address of the agent with --addr";
             Error::usage(format!("SIDECAR_HTTP_BIND={text:?} is not usable: {why}"))
         })?),
@@ -258,7 +258,7 @@ fn local_agent_address(
 
 /// Returns the address at which a local client reaches a socket that is bound to `bound`. A
 /// wildcard address becomes loopback.
-pub(crate) fn connect_address(bound: SocketAddr) -> SocketAddr {
+pub(crate) fn local_connect_address(bound: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match bound.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -274,9 +274,9 @@ mod tests {
     use super::*;
 
     fn place(addr: Option<&str>, variables: &[(&str, &str)]) -> Result<AgentEndpoint, Error> {
-        let connection = Connection {
+        let connection = ConnectionFlags {
             addr: addr.map(str::to_owned),
-            ..Connection::default()
+            ..ConnectionFlags::default()
         };
         connection.endpoint(&environment(variables), &[])
     }
@@ -304,8 +304,10 @@ mod tests {
         let select = |bind: &str, agents: &[&str]| {
             let variables = environment(&[("SIDECAR_HTTP_BIND", bind)]);
             let agents = Vec::from_iter(agents.iter().map(|agent| agent.parse().unwrap()));
-            let place = Connection::default().endpoint(&variables, &agents).unwrap();
-            format!("{place} {:?}", place.others)
+            let endpoint = ConnectionFlags::default()
+                .endpoint(&variables, &agents)
+                .unwrap();
+            format!("{endpoint} {:?}", endpoint.others)
         };
         assert_eq!(select("", &["0.0.0.0:7070"]), "127.0.0.1:7070 []");
         let two = ["0.0.0.0:7070", "10.0.0.1:7071"];
@@ -354,12 +356,12 @@ mod tests {
         let by_file = ("SIDECAR_API_TOKEN_FILE", file.path().to_str().unwrap());
         let both = [("SIDECAR_API_TOKEN", "of-the-variable"), by_file];
         let remote = |variables: &[(&str, &str)]| place(Some("web-02"), variables);
-        let by_flag = Connection {
+        let by_flag = ConnectionFlags {
             token_file: Some(file.path().into()),
-            ..Connection::default()
+            ..ConnectionFlags::default()
         };
         let by_flag = by_flag.endpoint(&environment(&both), &[]);
-        for (place, expected) in [
+        for (endpoint, expected) in [
             // The local agent needs no token.
             (place(None, &both), None),
             (remote(&both), Some("Bearer of-the-variable")),
@@ -367,9 +369,12 @@ mod tests {
             (by_flag, Some("Bearer of-the-file")),
             (remote(&[]), None),
         ] {
-            let place = place.unwrap();
-            assert!(!format!("{place:?}{place}").contains("of-the"), "{place:?}");
-            assert_eq!(place.token, expected.map(HeaderValue::from_static));
+            let endpoint = endpoint.unwrap();
+            assert!(
+                !format!("{endpoint:?}{endpoint}").contains("of-the"),
+                "{endpoint:?}"
+            );
+            assert_eq!(endpoint.token, expected.map(HeaderValue::from_static));
         }
         let error = remote(&[("SIDECAR_API_TOKEN", "s3cret\nline")]).unwrap_err();
         assert!(!error.to_string().contains("s3cret"), "{error}");

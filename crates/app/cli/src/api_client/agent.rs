@@ -12,13 +12,13 @@ use net::{
     pem, percent_encoded,
     resolver::Resolver,
 };
-use problem::{Code, Error, Exit, Problem};
+use problem::{Error, Exit, Problem, ProblemCode};
 use rustls::pki_types::CertificateDer;
 use serde::de::DeserializeOwned;
 use sys::files::user_file;
 
 use super::{
-    address::{AgentEndpoint, Connection, TlsTrust},
+    address::{AgentEndpoint, ConnectionFlags, TlsTrust},
     events::Subscription,
 };
 use crate::terminal::text::printable;
@@ -81,13 +81,13 @@ impl<T: DeserializeOwned> JsonResponse<T> {
 
 impl AgentClient {
     /// Returns the client for the agent that the flags or the environment of this process select.
-    pub(crate) fn from_connection(connection: &Connection) -> Result<Self, Error> {
+    pub(crate) fn from_connection(connection: &ConnectionFlags) -> Result<Self, Error> {
         Self::new(connection.endpoint(&environment(), &api_beacon::published_addresses())?)
     }
 
-    pub(crate) fn new(place: AgentEndpoint) -> Result<Self, Error> {
+    pub(crate) fn new(endpoint: AgentEndpoint) -> Result<Self, Error> {
         let resolver = Resolver::default();
-        let dialer = match &place.trust {
+        let dialer = match &endpoint.trust {
             TlsTrust::System => Ok(Dialer::new(resolver)),
             TlsTrust::Authorities(path) => read_certificates(path)
                 .and_then(|all| Dialer::with_root_certificates(resolver, all))
@@ -98,7 +98,7 @@ impl AgentClient {
         };
         let dialer = dialer.map_err(Error::usage)?;
         Ok(Self {
-            endpoint: place,
+            endpoint,
             client: HttpClient::new(dialer),
         })
     }
@@ -133,18 +133,21 @@ impl AgentClient {
     pub(super) async fn get_with_extra_time<T>(
         &self,
         path: &str,
-        patience: Duration,
+        extra_timeout: Duration,
     ) -> Result<JsonResponse<T>, Error> {
-        Ok(self.json_response(path, self.request_text(path, Method::Get, patience).await?))
+        Ok(self.json_response(
+            path,
+            self.request_text(path, Method::Get, extra_timeout).await?,
+        ))
     }
 
     /// Sends a POST request without a body. `patience` is added to the default response timeout.
     pub(super) async fn post_without_body<T>(
         &self,
         path: &str,
-        patience: Duration,
+        extra_timeout: Duration,
     ) -> Result<JsonResponse<T>, Error> {
-        self.post(path, None, patience).await
+        self.post(path, None, extra_timeout).await
     }
 
     /// Like [`AgentClient::post_without_body`], with a JSON body.
@@ -152,11 +155,11 @@ impl AgentClient {
         &self,
         path: &str,
         json: Option<String>,
-        patience: Duration,
+        extra_timeout: Duration,
     ) -> Result<JsonResponse<T>, Error> {
         Ok(self.json_response(
             path,
-            self.request_text(path, Method::Post(json), patience)
+            self.request_text(path, Method::Post(json), extra_timeout)
                 .await?,
         ))
     }
@@ -174,9 +177,9 @@ impl AgentClient {
         &self,
         path: &str,
         method: Method,
-        patience: Duration,
+        extra_timeout: Duration,
     ) -> Result<String, Error> {
-        let response = self.request(path, method, None, patience).await?;
+        let response = self.request(path, method, None, extra_timeout).await?;
         self.read_body(response, BODY_BYTES_MAX, BODY_TIMEOUT).await
     }
 
@@ -187,15 +190,15 @@ impl AgentClient {
         path: &str,
         method: Method,
         last_event: Option<HeaderValue>,
-        patience: Duration,
+        extra_timeout: Duration,
     ) -> Result<StreamingResponse, Error> {
-        let place = &self.endpoint;
+        let endpoint = &self.endpoint;
         let mut headers = HeaderMap::new();
         headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
-        headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
+        headers.extend(endpoint.token.clone().map(|token| (AUTHORIZATION, token)));
         let (url, deadline) = (
-            place.url(path),
-            Deadline::after(RESPONSE_TIMEOUT + patience),
+            endpoint.url(path),
+            Deadline::after(RESPONSE_TIMEOUT + extra_timeout),
         );
         let client = &self.client;
         let (is_command, json) = match method {
@@ -210,24 +213,24 @@ impl AgentClient {
         if (200..300).contains(&status) {
             return Ok(response);
         }
-        let refusal = self
+        let error_body = self
             .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_TIMEOUT)
             .await?;
-        let mut problem = match (status, error_message(&refusal)) {
+        let mut problem = match (status, error_message(&error_body)) {
             // The object of the command does not exist (404), or its state does not permit the
             // command (409).
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
-                Problem::failed("agent", place.to_string()).because(reason)
+                Problem::failed("agent", endpoint.to_string()).because(reason)
             }
             (404 | 409, None) => self.unexpected_response(path, "no such path").fix(
                 "check that this address is a sidecar agent with the same version as this command",
             ),
             (401 | 403 | 421, reason) => {
-                let what = format!("the agent at {place} rejects the request");
+                let what = format!("the agent at {endpoint} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
                 let mut problem = Problem::failed("agent", what).because(reason);
-                if status == 403 && place.token.is_none() && !place.is_this_host() {
+                if status == 403 && endpoint.token.is_none() && !endpoint.is_this_host() {
                     problem = problem.fix(
                         "pass the token with --token-file or SIDECAR_API_TOKEN, or run the command on that host",
                     );
@@ -240,8 +243,8 @@ impl AgentClient {
             }
         };
         problem.code = match status {
-            404 => Some(Code::NotFound),
-            503 => Some(Code::Unavailable),
+            404 => Some(ProblemCode::NotFound),
+            503 => Some(ProblemCode::Unavailable),
             _ => None,
         };
         Err(problem.into())
@@ -259,8 +262,8 @@ impl AgentClient {
     }
 
     fn unexpected_response(&self, path: &str, reason: &str) -> Problem {
-        let (place, path) = (&self.endpoint, path.split('?').next().unwrap_or(path));
-        let what = format!("the agent at {place} cannot answer {path}");
+        let (endpoint, path) = (&self.endpoint, path.split('?').next().unwrap_or(path));
+        let what = format!("the agent at {endpoint} cannot answer {path}");
         Problem::failed("agent", what).because(reason)
     }
 
@@ -291,7 +294,9 @@ impl AgentClient {
                 ),
                 _ => (cause.to_string(), "check the address"),
             },
-            HttpError::Timeout { late, .. } => (
+            HttpError::Timeout {
+                timed_out: late, ..
+            } => (
                 late.to_string(),
                 "check that no firewall blocks the port, and that the host is not overloaded",
             ),
@@ -303,14 +308,14 @@ impl AgentClient {
             }
             other => (other.to_string(), "check the address"),
         };
-        let place = &self.endpoint;
-        let others = Vec::from_iter(place.others.iter().map(ToString::to_string));
+        let endpoint = &self.endpoint;
+        let others = Vec::from_iter(endpoint.others.iter().map(ToString::to_string));
         let remedy = match others.join(", ").as_str() {
             "" => remedy.to_owned(),
             others => format!("select an agent of this host with --addr: {others}"),
         };
-        let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"))
-            .with_code(Code::AgentUnreachable);
+        let problem = Problem::failed("agent", format!("cannot reach the agent at {endpoint}"))
+            .with_code(ProblemCode::AgentUnreachable);
         Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }
@@ -362,11 +367,11 @@ mod tests {
 
     #[tokio::test]
     async fn rejections_have_their_exit_code_and_an_escaped_message() {
-        let refusal = |status| {
+        let error_body = |status| {
             ResponseScript::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#)
         };
         for (status, exit) in [(401, 4), (403, 4), (421, 4), (500, 1), (404, 1)] {
-            let (agent, _heads_rx) = scripted::start_mock_agent(refusal(status)).await;
+            let (agent, _heads_rx) = scripted::start_mock_agent(error_body(status)).await;
             let failure = agent.get::<()>("/x").await.unwrap_err();
             assert_eq!(failure.exit as u8, exit, "{failure}");
             let text = failure.to_string();
@@ -439,8 +444,8 @@ mod tests {
             }
         });
         let host = "127.0.0.1".to_owned();
-        let mut place = AgentEndpoint::remote(net::connector::Address { host, port });
-        place.scheme = "https";
+        let mut endpoint = AgentEndpoint::remote(net::connector::Address { host, port });
+        endpoint.scheme = "https";
         let file = tempfile::NamedTempFile::new().unwrap();
         let authorities = TlsTrust::Authorities(file.path().into());
         // With a pinned certificate the server name does not matter, but any other certificate is
@@ -456,8 +461,8 @@ mod tests {
             let pem = data_encoding::BASE64.encode(certificate);
             let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
             std::fs::write(&file, pem).unwrap();
-            place.trust = trust.clone();
-            let response = AgentClient::new(place.clone())
+            endpoint.trust = trust.clone();
+            let response = AgentClient::new(endpoint.clone())
                 .unwrap()
                 .get::<()>("/x")
                 .await;
@@ -465,8 +470,8 @@ mod tests {
             assert_eq!(body.map_err(|failure| failure.exit), expected, "{trust:?}");
         }
         std::fs::write(&file, "nothing").unwrap();
-        place.trust = authorities;
-        let failure = AgentClient::new(place).unwrap_err().to_string();
+        endpoint.trust = authorities;
+        let failure = AgentClient::new(endpoint).unwrap_err().to_string();
         assert!(failure.contains("no certificate in it"), "{failure}");
     }
 }

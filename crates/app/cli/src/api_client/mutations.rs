@@ -5,8 +5,8 @@
 use std::{fmt, time::Duration};
 
 use api::schema::{
-    ChangeReport, Commanded, Expelled, ForgottenHost, Guest, HomeChange, HostCommanded, Invitation,
-    Joined, encode,
+    DrainResponse, ExpelResponse, ForgetHostResponse, Guest, HomeChange, HostDrainResponse,
+    Invitation, JoinResponse, KeyChangeResponse, encode,
 };
 use catalog::HomeReason;
 use keys::store::command_proof::CommandProof;
@@ -62,7 +62,7 @@ impl AgentClient {
         id: &str,
         action: DrainAction,
         times: DrainTimeouts,
-    ) -> Result<JsonResponse<Commanded>, Error> {
+    ) -> Result<JsonResponse<DrainResponse>, Error> {
         let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
         let [timeout, wait, idle] =
             [times.timeout, times.wait, times.idle].map(|time| time.map(format_duration));
@@ -71,8 +71,8 @@ impl AgentClient {
             ("wait", wait.as_deref()),
             ("idle", idle.as_deref()),
         ];
-        let patience = times.wait.unwrap_or_default() + times.idle.unwrap_or_default();
-        self.post_without_body(&with_query(&path, &query), patience)
+        let extra_timeout = times.wait.unwrap_or_default() + times.idle.unwrap_or_default();
+        self.post_without_body(&with_query(&path, &query), extra_timeout)
             .await
     }
 
@@ -83,8 +83,8 @@ impl AgentClient {
         timeout: Option<Duration>,
         wait: Duration,
         is_forced: bool,
-    ) -> Result<JsonResponse<HostCommanded>, Error> {
-        let patience = wait + HOST_DRAIN_EXTRA_TIMEOUT;
+    ) -> Result<JsonResponse<HostDrainResponse>, Error> {
+        let extra_timeout = wait + HOST_DRAIN_EXTRA_TIMEOUT;
         let (timeout, wait) = (timeout.map(format_duration), format_duration(wait));
         let query = [
             ("timeout", timeout.as_deref()),
@@ -92,13 +92,13 @@ impl AgentClient {
             ("force", is_forced.then_some("true")),
         ];
         let path = with_query(&format!("/api/v2/host/{action}"), &query);
-        self.post_without_body(&path, patience).await
+        self.post_without_body(&path, extra_timeout).await
     }
 
     pub(crate) async fn forget_host(
         &self,
         host: &str,
-    ) -> Result<JsonResponse<ForgottenHost>, Error> {
+    ) -> Result<JsonResponse<ForgetHostResponse>, Error> {
         let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
         self.post_without_body(&path, FORGET_HOST_EXTRA_TIMEOUT)
             .await
@@ -132,8 +132,8 @@ impl AgentClient {
         self.post_without_body(&path, HOMES_EXTRA_TIMEOUT).await
     }
 
-    pub(crate) async fn join(&self, proof: Option<CommandProof>) -> Result<Joined, Error> {
-        let path = with_proof("/api/v2/host/join", proof.as_ref());
+    pub(crate) async fn join(&self, proof: Option<CommandProof>) -> Result<JoinResponse, Error> {
+        let path = path_with_proof_parameter("/api/v2/host/join", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
@@ -143,14 +143,14 @@ impl AgentClient {
         &self,
         proof: Option<CommandProof>,
     ) -> Result<Invitation, Error> {
-        let path = with_proof("/api/v2/invitations", proof.as_ref());
+        let path = path_with_proof_parameter("/api/v2/invitations", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
     }
 
     pub(crate) async fn invite_guest(&self, proof: Option<CommandProof>) -> Result<Guest, Error> {
-        let path = with_proof("/api/v2/guests", proof.as_ref());
+        let path = path_with_proof_parameter("/api/v2/guests", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
@@ -160,9 +160,9 @@ impl AgentClient {
         &self,
         host: &str,
         proof: Option<CommandProof>,
-    ) -> Result<JsonResponse<Expelled>, Error> {
+    ) -> Result<JsonResponse<ExpelResponse>, Error> {
         let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
-        let path = with_proof(&path, proof.as_ref());
+        let path = path_with_proof_parameter(&path, proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await
     }
@@ -174,8 +174,9 @@ impl AgentClient {
         change: &str,
         without: &[String],
         proof: Option<CommandProof>,
-    ) -> Result<ChangeReport, Error> {
-        let mut path = with_proof(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
+    ) -> Result<KeyChangeResponse, Error> {
+        let mut path =
+            path_with_proof_parameter(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
         for host in without {
             path += &format!("&without={}", percent_encoded(host));
         }
@@ -187,6 +188,6 @@ impl AgentClient {
 
 /// Appends the query parameter that identifies the proof file to `path`. The caller must keep the
 /// proof until the agent has responded, because dropping it removes the file.
-fn with_proof(path: &str, proof: Option<&CommandProof>) -> String {
+fn path_with_proof_parameter(path: &str, proof: Option<&CommandProof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

@@ -9,9 +9,9 @@ use std::{
 #[cfg(target_os = "linux")]
 use api::schema::EngineIdentity;
 use api::schema::{
-    Admissions, CheckFailures, ClusterProblems, Explanation, History, Homes, Hosts, Instance,
-    InstanceDetail, InstanceStatus, Instances, Inventories, Local, Named, Overview, Proxy, Routes,
-    Services, Settings, TrafficSummary, Waited,
+    Admissions, BuiltinProxyStats, CheckFailures, ClusterProblems, Explanation, History, Homes,
+    Hosts, Instance, InstanceDetail, InstanceStatus, Instances, Inventories, LocalStatusResponse,
+    NameLookupResponse, Overview, Routes, Services, Settings, TrafficSummary, WaitResponse,
 };
 use net::percent_encoded;
 use problem::{Error, Exit};
@@ -59,12 +59,12 @@ impl AgentClient {
     }
 
     /// Fetches the status of the agent's components.
-    pub(crate) async fn local_status(&self) -> Result<Local, Error> {
+    pub(crate) async fn local_status(&self) -> Result<LocalStatusResponse, Error> {
         self.get("/api/v2/local").await?.deserialize()
     }
 
     /// Like [`Self::local_status`], but makes the agent probe its proxy process first.
-    pub(crate) async fn probed_local_status(&self) -> Result<Local, Error> {
+    pub(crate) async fn local_status_after_probe(&self) -> Result<LocalStatusResponse, Error> {
         self.get_with_extra_time("/api/v2/local?probe=true", PROXY_PROBE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
@@ -77,13 +77,13 @@ impl AgentClient {
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
     pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
-        read_if_supported(
+        deserialize_if_supported(
             self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
                 .await,
         )
     }
 
-    pub(crate) async fn proxy(&self) -> Result<Proxy, Error> {
+    pub(crate) async fn proxy(&self) -> Result<BuiltinProxyStats, Error> {
         self.get("/api/v2/proxy").await?.deserialize()
     }
 
@@ -94,10 +94,10 @@ impl AgentClient {
     /// Fetches the address at which the routes are served. Fails if there is none.
     pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Error> {
         #[derive(Deserialize)]
-        struct Binding {
+        struct BindIpResponse {
             bind_ip: IpAddr,
         }
-        let Binding { bind_ip } = self.get("/api/v2/routes").await?.deserialize()?;
+        let BindIpResponse { bind_ip } = self.get("/api/v2/routes").await?.deserialize()?;
         Ok(bind_ip)
     }
 
@@ -106,7 +106,7 @@ impl AgentClient {
     }
 
     /// Returns the reason why the agent does not have the keys of its cluster.
-    pub(crate) async fn key_exclusion_reason(&self) -> Result<Option<String>, Error> {
+    pub(crate) async fn missing_cluster_keys_reason(&self) -> Result<Option<String>, Error> {
         let admissions: Admissions = self
             .get("/api/v2/admissions?lists=false")
             .await?
@@ -169,7 +169,7 @@ impl AgentClient {
     }
 
     /// Looks up a name as a service and as a container on the agent's host.
-    pub(crate) async fn look_up_name(&self, name: &str) -> Result<Named, Error> {
+    pub(crate) async fn look_up_name(&self, name: &str) -> Result<NameLookupResponse, Error> {
         let path = format!("/api/v2/names/{}", encode_path_segment(name));
         self.get(&path).await?.deserialize()
     }
@@ -185,19 +185,19 @@ impl AgentClient {
     pub(crate) async fn wait(
         &self,
         selector: &str,
-        goal: WaitCondition<'_>,
+        condition: WaitCondition<'_>,
         timeout: Duration,
-    ) -> Result<JsonResponse<Waited>, Error> {
+    ) -> Result<JsonResponse<WaitResponse>, Error> {
         let path = format!("/api/v2/wait/{}", percent_encoded(selector));
         let (time, count) = (
             format_duration(timeout),
-            goal.count.map(|count| count.to_string()),
+            condition.count.map(|count| count.to_string()),
         );
         let query = [
             ("timeout", Some(&*time)),
-            ("version", goal.version),
+            ("version", condition.version),
             ("count", count.as_deref()),
-            ("gone", goal.is_gone.then_some("true")),
+            ("gone", condition.is_gone.then_some("true")),
         ];
         self.get_with_extra_time(&with_query(&path, &query), timeout)
             .await
@@ -242,14 +242,14 @@ impl AgentClient {
     /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
     pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
+        deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 
     /// Fetches each host's inventory of a project's data; `None` if the agent is of an earlier
     /// version.
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
+        deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 }
 
@@ -260,7 +260,7 @@ pub fn watch_url(address: SocketAddr) -> String {
 }
 
 /// Reads a response; `None` if the agent's version lacks the path.
-fn read_if_supported<T: DeserializeOwned>(
+fn deserialize_if_supported<T: DeserializeOwned>(
     response: Result<JsonResponse<T>, Error>,
 ) -> Result<Option<T>, Error> {
     match response {
@@ -270,6 +270,6 @@ fn read_if_supported<T: DeserializeOwned>(
 }
 
 /// Percent-encodes a path segment, including dots, because `.` and `..` would be resolved.
-fn encode_path_segment(word: &str) -> String {
-    percent_encoded(word).replace('.', "%2E")
+fn encode_path_segment(segment: &str) -> String {
+    percent_encoded(segment).replace('.', "%2E")
 }

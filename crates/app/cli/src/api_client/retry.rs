@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetryPolicy {
     /// How long to keep retrying. An attempt that is running when this time is up is not cancelled.
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
     /// Delay between two attempts.
     pub(crate) interval: Duration,
 }
@@ -19,12 +19,12 @@ impl RetryPolicy {
     pub(crate) async fn run<T, E>(
         self,
         mut attempt: impl AsyncFnMut() -> Result<T, E>,
-        is_passing: impl Fn(&E) -> bool,
+        is_transient: impl Fn(&E) -> bool,
     ) -> Result<T, E> {
-        let deadline = Instant::now() + self.within;
+        let deadline = Instant::now() + self.timeout;
         loop {
             match attempt().await {
-                Err(error) if Instant::now() < deadline && is_passing(&error) => {}
+                Err(error) if Instant::now() < deadline && is_transient(&error) => {}
                 outcome => return outcome,
             }
             sleep(self.interval).await;
@@ -39,7 +39,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn attempts_end_with_a_success_a_lasting_error_or_the_time() {
         let retry = RetryPolicy {
-            within: Duration::from_secs(3),
+            timeout: Duration::from_secs(3),
             interval: Duration::from_secs(1),
         };
         for (later, seconds) in [(Ok(()), 1), (Err("refused"), 1), (Err("away"), 3)] {

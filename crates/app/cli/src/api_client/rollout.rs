@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{Commanded, DeployNoted, Hold, Instance, Turn, Waited, encode};
+use api::schema::{
+    DeployLockResponse, DrainResponse, Instance, RecordDeployResult, TrafficHoldState,
+    WaitResponse, encode,
+};
 use catalog::Status;
-use compose::deploy::effects::{self, AgentCheck, InstanceCallStats};
+use compose::deploy::effects::{self, HealthCheckResult, InstanceCallStats};
 use deploy_state::{DeployEvent, DeployStatus, ServiceStatus};
 use net::percent_encoded;
 use problem::Error;
@@ -28,7 +31,7 @@ impl AgentClient {
         event: &DeployEvent,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
-        self.post::<DeployNoted>(&path, Some(encode(event)), DOCKER_EXTRA_TIMEOUT)
+        self.post::<RecordDeployResult>(&path, Some(encode(event)), DOCKER_EXTRA_TIMEOUT)
             .await
             .map(drop)
     }
@@ -40,7 +43,7 @@ impl AgentClient {
         commit: Option<&str>,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
-        self.post_without_body::<DeployNoted>(
+        self.post_without_body::<RecordDeployResult>(
             &with_query(&path, &[("commit", commit)]),
             DOCKER_EXTRA_TIMEOUT,
         )
@@ -84,13 +87,13 @@ impl effects::Agent for RolloutAgent<'_> {
             .instances)
     }
 
-    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error> {
+    async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error> {
         Ok(match self.api.instance(self.hostname, id).await?.check {
-            Some(check) if check.status == Status::Alive => AgentCheck::Passes,
-            Some(check) => check
-                .last
-                .map_or(AgentCheck::NoResult, |last| AgentCheck::Fails(last.summary)),
-            None => AgentCheck::NoResult,
+            Some(check) if check.status == Status::Alive => HealthCheckResult::Passes,
+            Some(check) => check.last.map_or(HealthCheckResult::NoResult, |last| {
+                HealthCheckResult::Fails(last.summary)
+            }),
+            None => HealthCheckResult::NoResult,
         })
     }
 
@@ -118,7 +121,7 @@ impl effects::Agent for RolloutAgent<'_> {
         timeout: Duration,
         wait: Duration,
         idle: Duration,
-    ) -> Result<Commanded, Error> {
+    ) -> Result<DrainResponse, Error> {
         let times = DrainTimeouts {
             timeout: Some(timeout),
             wait: Some(wait),
@@ -137,7 +140,7 @@ impl effects::Agent for RolloutAgent<'_> {
         Ok(())
     }
 
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
         self.api
             .wait(id, WaitCondition::default(), timeout)
             .await?
@@ -148,15 +151,15 @@ impl effects::Agent for RolloutAgent<'_> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
         self.api
-            .post_without_body::<Hold>(&path, Duration::ZERO)
+            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }
 
-    async fn end_hold(&self, service: &str) -> Result<(), Error> {
+    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.api
-            .post_without_body::<Hold>(&path, Duration::ZERO)
+            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }
@@ -173,7 +176,7 @@ impl effects::Agent for RolloutAgent<'_> {
         self.api.fetch_deploy_status(project, asks_peers).await
     }
 
-    async fn acquire_lock(&self, service: &str) -> Result<Turn, Error> {
+    async fn acquire_lock(&self, service: &str) -> Result<DeployLockResponse, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
         self.api
             .post_without_body(&path, DEPLOY_LOCK_EXTRA_TIMEOUT)
@@ -184,7 +187,7 @@ impl effects::Agent for RolloutAgent<'_> {
     async fn release_lock(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
         self.api
-            .post_without_body::<Turn>(&path, Duration::ZERO)
+            .post_without_body::<DeployLockResponse>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }

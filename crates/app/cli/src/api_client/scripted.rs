@@ -8,7 +8,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{address::Connection, agent::AgentClient};
+use super::{address::ConnectionFlags, agent::AgentClient};
 
 /// The responses of the mock agent: one for each scripted path (ignoring the query string), and a
 /// default for all other paths.
@@ -55,8 +55,8 @@ fn response(status: u16, body: &str) -> String {
 }
 
 /// Returns the options that select the agent.
-pub(crate) fn connection_flags_for(agent: &AgentClient) -> Connection {
-    let mut connection = Connection::default();
+pub(crate) fn connection_flags_for(agent: &AgentClient) -> ConnectionFlags {
+    let mut connection = ConnectionFlags::default();
     connection.addr = Some(agent.endpoint.address.to_string());
     connection
 }
@@ -90,6 +90,8 @@ pub(crate) async fn start_mock_agent(
         }
     });
     let variables = config::testing::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
-    let place = Connection::default().endpoint(&variables, &[]).unwrap();
+    let place = ConnectionFlags::default()
+        .endpoint(&variables, &[])
+        .unwrap();
     (AgentClient::new(place).unwrap(), heads_rx)
 }

@@ -17,7 +17,7 @@ use net::api_beacon;
 use serde::{Deserialize, Serialize};
 use sys::subprocess::command::SECRET_VARIABLES;
 
-use super::{address::Connection, agent::AgentClient};
+use super::{address::ConnectionFlags, agent::AgentClient};
 use crate::terminal::text::printable;
 
 /// The settings that a running agent reports.
@@ -81,7 +81,7 @@ impl AgentSettings {
         let path = |name: &str| {
             let mut settings = self.0.settings.iter();
             let setting = settings.find(|setting| setting.name == name)?;
-            (setting.source == user_directories::ORIGIN_LABEL)
+            (setting.source == user_directories::NON_ROOT_DEFAULT_LABEL)
                 .then(|| PathBuf::from(&setting.value))
         };
         UserDirectories {
@@ -101,7 +101,7 @@ impl AgentSettings {
         let differs = |setting: &&Setting| {
             own.setting(&setting.name).is_some_and(|own| {
                 let both_set = !own.value.is_empty() && setting.value == HIDDEN_PLACEHOLDER;
-                own.public_value() != setting.value && !both_set
+                own.redacted_value() != setting.value && !both_set
             })
         };
         self.0.settings.iter().filter(differs).collect()
@@ -136,7 +136,9 @@ impl LocalAgent {
         if agents.len() == 1 {
             variables.remove("SIDECAR_HTTP_BIND");
         }
-        let place = Connection::default().endpoint(&variables, &agents).ok()?;
+        let place = ConnectionFlags::default()
+            .endpoint(&variables, &agents)
+            .ok()?;
         let agent = AgentClient::new(place).ok()?;
         Some(Self {
             settings: AgentSettings::fetch(&agent).await?,

@@ -5,7 +5,7 @@
 //! If a service and a container have the same name, the service is selected. If that container
 //! belongs to another service, a message tells the user its ID.
 
-use api::schema::{Container, Named};
+use api::schema::{Container, NameLookupResponse};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
 use super::agent::AgentClient;
@@ -18,15 +18,15 @@ pub(crate) const LOCAL_NAMES_HINT: &str =
 /// A command-line argument, with the service and container that it names.
 #[derive(Debug)]
 pub(crate) struct ResolvedArgument<'a> {
-    word: &'a str,
-    named: Named,
+    argument: &'a str,
+    named: NameLookupResponse,
 }
 
 impl<'a> ResolvedArgument<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
-    pub(crate) async fn resolve(agent: &AgentClient, word: &'a str) -> Self {
-        let subject = Self::look_up(agent, word).await;
+    pub(crate) async fn resolve(agent: &AgentClient, argument: &'a str) -> Self {
+        let subject = Self::look_up(agent, argument).await;
         if let Some(notice) = subject.ambiguity_notice() {
             print_message(&notice);
         }
@@ -34,14 +34,14 @@ impl<'a> ResolvedArgument<'a> {
     }
 
     /// Like [`Self::resolve`], but prints no message.
-    pub(crate) async fn look_up(agent: &AgentClient, word: &'a str) -> Self {
-        let mut named = Named::default();
-        if !is_container_id(word) && word.parse::<u16>().is_err() {
+    pub(crate) async fn look_up(agent: &AgentClient, argument: &'a str) -> Self {
+        let mut named = NameLookupResponse::default();
+        if !is_container_id(argument) && argument.parse::<u16>().is_err() {
             // Ignore errors: an older agent cannot look up containers, and the command's own
             // request reports other failures.
-            named = agent.look_up_name(word).await.unwrap_or_default();
+            named = agent.look_up_name(argument).await.unwrap_or_default();
         }
-        Self { word, named }
+        Self { argument, named }
     }
 
     /// Returns the container that the argument selects, unless it selects a service.
@@ -49,7 +49,7 @@ impl<'a> ResolvedArgument<'a> {
         // Also compare the container's service name, because a container that has just started may
         // have no announced instance yet.
         let is_service =
-            |container: &Container| self.named.instances > 0 || container.service == self.word;
+            |container: &Container| self.named.instances > 0 || container.service == self.argument;
         self.container_with_name()
             .filter(|container| !is_service(container))
     }
@@ -62,12 +62,12 @@ impl<'a> ResolvedArgument<'a> {
     /// Returns the removed container that had this name, unless the argument selects a service.
     pub(crate) fn removed_container(&self) -> Option<&Container> {
         let removed = self.named.removed.as_ref();
-        removed.filter(|container| self.named.instances == 0 && container.service != self.word)
+        removed.filter(|container| self.named.instances == 0 && container.service != self.argument)
     }
 
     /// Whether no service and no container has this name yet.
     pub(crate) fn is_unknown_name(&self) -> bool {
-        !is_container_id(self.word)
+        !is_container_id(self.argument)
             && self.named.instances == 0
             && self.container_with_name().is_none()
     }
@@ -77,8 +77,8 @@ impl<'a> ResolvedArgument<'a> {
     pub(crate) fn selector(&self) -> &str {
         match self.container() {
             Some(container) => &container.id,
-            None if is_container_id(self.word) => short_id(self.word),
-            None => self.word,
+            None if is_container_id(self.argument) => short_id(self.argument),
+            None => self.argument,
         }
     }
 
@@ -92,22 +92,22 @@ impl<'a> ResolvedArgument<'a> {
     /// name instead of its ID.
     pub(crate) fn selector_or_container_name(&self) -> &str {
         match self.container() {
-            Some(Container { status: None, .. }) => self.word,
+            Some(Container { status: None, .. }) => self.argument,
             _ => self.selector(),
         }
     }
 
     fn ambiguity_notice(&self) -> Option<String> {
-        let (word, is_service) = (self.word, self.named.instances > 0);
-        if let Some(trouble) = self.named.trouble.as_ref().filter(|_| !is_service) {
+        let (argument, is_service) = (self.argument, self.named.instances > 0);
+        if let Some(error) = self.named.trouble.as_ref().filter(|_| !is_service) {
             return Some(format!(
-                "cannot tell whether {word:?} is the name of a container: {trouble}"
+                "cannot tell whether {argument:?} is the name of a container: {error}"
             ));
         }
         let Container { id, service, .. } = self.container_with_name()?;
-        (is_service && service != word).then(|| {
+        (is_service && service != argument).then(|| {
             format!(
-                "{word:?} is both a service and a container, so the service is used; for the \
+                "{argument:?} is both a service and a container, so the service is used; for the \
                  container of that name, which belongs to {service}, use its ID {id}"
             )
         })
@@ -115,9 +115,9 @@ impl<'a> ResolvedArgument<'a> {
 }
 
 /// Whether `word` is a container ID in the short or full form that Docker prints.
-fn is_container_id(word: &str) -> bool {
-    [SHORT_ID_CHARS, FULL_ID_CHARS].contains(&word.len())
-        && word.bytes().all(|byte| byte.is_ascii_hexdigit())
+fn is_container_id(argument: &str) -> bool {
+    [SHORT_ID_CHARS, FULL_ID_CHARS].contains(&argument.len())
+        && argument.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]
@@ -139,12 +139,15 @@ mod tests {
                 service: service.to_owned(),
                 status: None,
             });
-            let named = Named {
+            let named = NameLookupResponse {
                 instances,
                 container,
-                ..Named::default()
+                ..NameLookupResponse::default()
             };
-            let subject = ResolvedArgument { word: "web", named };
+            let subject = ResolvedArgument {
+                argument: "web",
+                named,
+            };
             let outcome = (subject.selector(), subject.ambiguity_notice().is_some());
             assert_eq!(outcome, (selector, is_ambiguous), "{subject:?}");
         }

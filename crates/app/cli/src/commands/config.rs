@@ -5,12 +5,12 @@ use config::{
     AgentFlags, Config, ConfigError, invalid_config_error,
     print::{self, INVALID_CONFIG_MESSAGE, indent_lines},
 };
-use problem::{Finding, Mark};
+use problem::{Finding, FindingStatus};
 use sys::text::pluralize;
 
 use crate::{
     api_client::settings::{LocalAgent, SettingsComparison},
-    packaged::PackagedService,
+    packaged::SystemdService,
     terminal::{finding, output::Output},
 };
 
@@ -23,15 +23,18 @@ pub async fn print_config(
     json: bool,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let packaged = PackagedService::find(flags, false).await;
+    let packaged = SystemdService::find(flags, false).await;
     let findings = packaged
         .as_ref()
         .map(|packaged| packaged.findings("config"))
         .unwrap_or_default();
     // If this user may not read the systemd service's settings file, show the shell's settings,
     // with a finding that says so.
-    let service = packaged.filter(|service| service.replaces_shell() && service.settings.is_ok());
-    let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
+    let service =
+        packaged.filter(|service| service.uses_service_settings() && service.settings.is_ok());
+    let has_failed = findings
+        .iter()
+        .any(|finding| finding.state == FindingStatus::Failed);
     let agent = LocalAgent::find().await;
     let outcome = match &service {
         // Fail even if every value is valid, as when the agent would ignore the join line in the

@@ -15,7 +15,7 @@ use super::deploy;
 use super::local_host::CONSOLE;
 use super::up;
 #[cfg(target_os = "linux")]
-use crate::api_client::address::Connection;
+use crate::api_client::address::ConnectionFlags;
 use crate::terminal::Output;
 
 /// Commands for Compose projects.
@@ -67,7 +67,7 @@ impl DeployCommand {
                 Self::Exec(options) => up::containers::exec(options),
                 #[cfg(target_os = "linux")]
                 Self::Session { opening } => {
-                    session::run(opening, Connection::default(), CONSOLE).await
+                    session::run(opening, ConnectionFlags::default(), CONSOLE).await
                 }
                 #[cfg(target_os = "linux")]
                 Self::DeployPart(options) => deploy::run_stage(options).await,

@@ -6,14 +6,14 @@ use api::schema::{InstanceStatus, Services, encode};
 use catalog::Status;
 use clap::Args;
 use history::{
-    HostState, Incident, RosterAction,
-    merge::{ClusterEvent, Reached},
+    EventKind, HostState, RosterAction,
+    merge::{ClusterEvent, EventPropagation},
 };
 use problem::{Error, Exit};
 
 use super::{drain::parse_positive_duration, projects};
 use crate::{
-    api_client::{address::Connection, agent::AgentClient},
+    api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
         output::{Output, print_message},
         table::Table,
@@ -31,7 +31,7 @@ pub struct Options {
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_positive_duration)]
     since: Duration,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
@@ -106,7 +106,7 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
     table.prioritise_columns(&["TIME", "EVENT", "SERVICE", "HOST"]);
     for ClusterEvent { event, reached } in events {
         let spread = match reached {
-            Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
+            Some(EventPropagation { hosts: 1, last, .. }) => format!("to {last}"),
             Some(reached) => {
                 let after = format_millis(reached.delay_us as f64 / 1000.0);
                 format!("to {} hosts after {after}", reached.hosts)
@@ -114,7 +114,7 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
             None => String::new(),
         };
         let (service, id, version, reason) = match event.incident.clone() {
-            Incident::Instance {
+            EventKind::Instance {
                 service,
                 id,
                 version,
@@ -131,9 +131,9 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
                     Vec::from_iter(moves.chain(reason)).join("; "),
                 )
             }
-            Incident::Host { .. } => Default::default(),
-            Incident::Home { service, reason } => (service, String::new(), String::new(), reason),
-            Incident::Roster {
+            EventKind::Host { .. } => Default::default(),
+            EventKind::Home { service, reason } => (service, String::new(), String::new(), reason),
+            EventKind::Roster {
                 by, fingerprints, ..
             } => {
                 let id = short_fingerprints(&fingerprints);
@@ -142,28 +142,28 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
         };
         let (at, host) = (format_timestamp_millis(event.at), event.host.clone());
         let summary = describe_incident(&event.incident, output);
-        table.row([at, host, service, id, version, summary, spread, reason]);
+        table.add_row([at, host, service, id, version, summary, spread, reason]);
     }
     table
 }
 
 /// Describes an event in a few words.
-fn describe_incident(incident: &Incident, output: &Output) -> String {
+fn describe_incident(incident: &EventKind, output: &Output) -> String {
     let summary = match *incident {
-        Incident::Host { state } => match state {
+        EventKind::Host { state } => match state {
             HostState::Alive => "host joined",
             HostState::Dead => "host died",
             HostState::Left => "host left",
         },
-        Incident::Home { .. } => "home changed",
-        Incident::Roster { action, .. } => match action {
+        EventKind::Home { .. } => "home changed",
+        EventKind::Roster { action, .. } => match action {
             RosterAction::Invited => "invitation made",
             RosterAction::Admitted => "host admitted",
             RosterAction::Expelled => "host expelled",
             RosterAction::GuestInvited => "guest invited",
             RosterAction::GuestExpelled => "guest expelled",
         },
-        Incident::Instance {
+        EventKind::Instance {
             previous, status, ..
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",

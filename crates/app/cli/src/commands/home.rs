@@ -7,7 +7,7 @@ use cluster_state::data_homes::older_agents_problem;
 use problem::{Error, Exit, shell_quote};
 
 use crate::{
-    api_client::{address::Connection, agent::AgentClient},
+    api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
         output::{Output, print_message},
         table::Table,
@@ -31,7 +31,7 @@ pub struct Options {
     #[arg(long, requires = "host")]
     force: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
@@ -130,7 +130,7 @@ async fn print_homes(
         others.extend(other_hosts_running(instances, &home.service, &home.host));
         others.sort();
         others.dedup();
-        table.row([
+        table.add_row([
             &*home.service,
             &home.host,
             state,

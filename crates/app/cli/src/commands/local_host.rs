@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use api::schema::{
-    EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory, Waited,
+    EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory,
+    WaitResponse,
 };
 use catalog::{HomeReason, Status};
 use cluster_state::data_homes::older_agents_problem;
@@ -15,36 +16,36 @@ use compose::{
     console::Console, deploy::effects::is_agent_unavailable, plan::ClusterFacts,
     preparation::Cluster,
 };
-use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
+use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use discovery::SourceName;
 use docker::EngineKind;
-use history::Incident;
+use history::EventKind;
 use multi_host::{messages::HostDescription, session::machine::MemberAgent};
 use problem::{Error, Problem};
 
 use crate::{
     api_client::{
-        address::Connection, agent::AgentClient, queries::WaitCondition, retry::RetryPolicy,
+        address::ConnectionFlags, agent::AgentClient, queries::WaitCondition, retry::RetryPolicy,
     },
     terminal::{finding, output::print_message, text::printable_log},
 };
 
 /// Retry policy for an agent that has just started.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(10),
+    timeout: Duration::from_secs(10),
     interval: Duration::from_millis(100),
 };
 
 /// Retry policy for forgetting a service's home (the host with its data). The agent rejects the
 /// request until it has noticed that the service is gone.
 const FORGET_HOME_RETRY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(10),
+    timeout: Duration::from_secs(10),
     interval: Duration::from_millis(200),
 };
 
 /// Retry policy for an agent that restarts during a deploy.
 const AGENT_RESTART_RETRY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(60),
+    timeout: Duration::from_secs(60),
     interval: Duration::from_millis(200),
 };
 
@@ -56,7 +57,7 @@ pub(super) const CONSOLE: Console = Console {
     line: |line| print_message(&printable_log(line)),
 };
 
-impl Cluster for Connection {
+impl Cluster for ConnectionFlags {
     async fn daemon_identity(&self) -> Result<EngineIdentity, Error> {
         AgentClient::from_connection(self)?.docker_identity().await
     }
@@ -133,7 +134,7 @@ impl Cluster for Connection {
     }
 }
 
-impl MemberAgent for Connection {
+impl MemberAgent for ConnectionFlags {
     async fn hostname(&self) -> Result<String, Error> {
         Ok(AgentClient::from_connection(self)?
             .overview()
@@ -150,9 +151,9 @@ impl MemberAgent for Connection {
         // If the agent is still not ready, continue: the preflight check reports what it is waiting
         // for.
         let overview = AGENT_START_RETRY
-            .run(ready, |answer| answer.is_ok())
+            .run(ready, |response| response.is_ok())
             .await
-            .or_else(|answer| *answer)?;
+            .or_else(|response| *response)?;
         if overview.guest.is_some() {
             return Err(Error::msg(
                 "the host runs `sidecar connect` instead of an agent, so other hosts cannot reach \
@@ -204,7 +205,7 @@ impl MemberAgent for Connection {
             .history(HISTORY_RETENTION, Some(service))
             .await?;
         Ok(history.deserialize()?.events.iter().any(|entry| {
-            matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if id == instance)
+            matches!(&entry.event.incident, EventKind::Instance { id, status: Status::Alive, .. } if id == instance)
         }))
     }
 
@@ -221,7 +222,7 @@ impl MemberAgent for Connection {
         }
     }
 
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
         let agent = AgentClient::from_connection(self)?;
         agent
             .wait(id, WaitCondition::default(), timeout)
@@ -229,8 +230,8 @@ impl MemberAgent for Connection {
             .deserialize()
     }
 
-    async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool {
-        let event = DeployEvent::Began(goal);
+    async fn begin_deploy(&self, project: &str, desired: DesiredDeployState) -> bool {
+        let event = DeployEvent::Began(desired);
         let noted = AGENT_RESTART_RETRY
             .run(
                 async || {

@@ -3,7 +3,7 @@
 use std::slice::from_ref;
 
 use api::schema::{
-    Admissions, Counts, ForgottenHost, GuestState, Host, HostState, InvitationState,
+    Admissions, ForgetHostResponse, GuestState, Host, HostState, InstanceCounts, InvitationState,
 };
 use clap::Args;
 use keys::trust::truncate_to_seconds;
@@ -11,7 +11,7 @@ use problem::{Error, Exit};
 
 use super::traffic::FailingTraffic;
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, staleness},
+    api_client::{address::ConnectionFlags, agent::AgentClient, staleness},
     terminal::{
         output::Output,
         table::Table,
@@ -26,7 +26,7 @@ pub struct Options {
     #[arg(long, value_name = "HOST")]
     forget: Option<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
@@ -47,7 +47,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         staleness::warn_if_stale(&overview);
         return Ok(Exit::Ok);
     }
-    let failing = FailingTraffic::fetch_quickly(&agent).await;
+    let failing = FailingTraffic::fetch_with_short_timeout(&agent).await;
     // Older agents lack this endpoint.
     let admissions = agent.admissions().await.unwrap_or_default();
     // List an expelled host only in the table of expulsions.
@@ -72,7 +72,7 @@ async fn forget_dead_host(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let document = agent.forget_host(host).await?;
-    let ForgottenHost { name, unconfirmed } = document.deserialize()?;
+    let ForgetHostResponse { name, unconfirmed } = document.deserialize()?;
     if options.json {
         output.json(&document.text)?;
         return Ok(Exit::Ok);
@@ -106,7 +106,9 @@ fn last_heard_text(host: &Host, now: &str) -> String {
 /// number of instances that are down, or else the services whose calls fail on that host.
 fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
     match host.instances.down {
-        0 => failing.describe_host(&host.name).unwrap_or_default(),
+        0 => failing
+            .describe_host_failures(&host.name)
+            .unwrap_or_default(),
         down => format!("{down} down"),
     }
 }
@@ -120,30 +122,30 @@ fn locality_text(host: &Host) -> String {
 /// with the same version number.
 fn version_cell(host: &Host, all: &[Host]) -> String {
     let (number, commit) = (&host.agent_version, &host.agent_commit);
-    let mut namesakes = all.iter().filter(|other| other.agent_version == *number);
-    if commit.is_empty() || namesakes.all(|other| other.agent_commit == *commit) {
+    let mut same_version = all.iter().filter(|other| other.agent_version == *number);
+    if commit.is_empty() || same_version.all(|other| other.agent_commit == *commit) {
         return number.clone();
     }
     format!("{number}+{commit}")
 }
 
 fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
-    let troubles = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
+    let problem_cells = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
     // Most clusters need none of these optional columns.
-    let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
+    let has_problems = problem_cells.iter().any(|problem| !problem.is_empty());
     let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
     let has_places = hosts.iter().any(|host| !locality_text(host).is_empty());
 
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
-    headings.extend(Counts::TABLE_HEADINGS);
+    headings.extend(InstanceCounts::TABLE_HEADINGS);
     // Add new columns only from here on: scripts read the earlier ones by position.
     headings.push("VERSION");
     headings.extend(has_keys.then_some("FINGERPRINT"));
-    headings.extend(has_trouble.then_some("TROUBLE"));
+    headings.extend(has_problems.then_some("TROUBLE"));
     let mut table = Table::new(headings);
     table.prioritise_columns(&["HOST", "STATE", "ADDRESS", "VERSION"]);
-    for (host, trouble) in hosts.iter().zip(troubles) {
+    for (host, problem) in hosts.iter().zip(problem_cells) {
         let mut cells = vec![
             host.name.clone(),
             host.state.to_string(),
@@ -155,8 +157,8 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
         cells.extend(host.instances.table_cells());
         cells.push(version_cell(host, hosts));
         cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
-        cells.extend(has_trouble.then_some(trouble));
-        table.row(cells);
+        cells.extend(has_problems.then_some(problem));
+        table.add_row(cells);
     }
     table
 }
@@ -171,7 +173,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
         .filter(|guest| guest.state == GuestState::Valid)
     {
         let only = Some(guest.only.join(",")).filter(|only| !only.is_empty());
-        guests.row([
+        guests.add_row([
             guest.name.clone(),
             truncate_to_seconds(guest.until).to_string(),
             only.unwrap_or_else(|| "all".to_owned()),
@@ -188,7 +190,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
             let admitted = Vec::from_iter(invitation.admitted.iter().map(|host| &*host.name));
             let used = format!("{}/{}", admitted.len(), invitation.uses);
             let until = truncate_to_seconds(invitation.until).to_string();
-            table.row([invitation.by.clone(), until, used, admitted.join(",")]);
+            table.add_row([invitation.by.clone(), until, used, admitted.join(",")]);
         }
         tables.push(table);
     }
@@ -197,7 +199,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
         for expulsion in &admissions.expulsions {
             let keys = short_fingerprints(&expulsion.fingerprints);
             let at = truncate_to_seconds(expulsion.at).to_string();
-            table.row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
+            table.add_row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
         }
         tables.push(table);
     }

@@ -89,7 +89,7 @@ pub enum ClientCommand {
     Completions(completions::Options),
     /// Print the candidates for a word; completion scripts call it.
     #[command(hide = true)]
-    Complete(completions::Line),
+    Complete(completions::PartialCommandLine),
 }
 
 /// Runs a long-lived command until Ctrl-C.
@@ -112,13 +112,13 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
 pub fn run<'a>(
     command: &'a ClientCommand,
     agent: &'a AgentFlags,
-    whole: fn() -> clap::Command,
+    root_command: fn() -> clap::Command,
     advice: fn() -> Option<Problem>,
     output: &'a mut Output,
 ) -> LocalBoxFuture<'a, Result<Exit, Error>> {
     // Boxed, so that the calling crate does not compile the commands' futures a second time.
     Box::pin(async move {
-        let outcome = dispatch(command, agent, whole, advice, output).await;
+        let outcome = dispatch(command, agent, root_command, advice, output).await;
         outcome.map_err(|error| match error.exit {
             Exit::Unreachable => {
                 advice().map_or(error, |problem| Error::new(Exit::Unreachable, problem))
@@ -131,7 +131,7 @@ pub fn run<'a>(
 async fn dispatch(
     command: &ClientCommand,
     agent: &AgentFlags,
-    whole: fn() -> clap::Command,
+    root_command: fn() -> clap::Command,
     advice: fn() -> Option<Problem>,
     output: &mut Output,
 ) -> Result<Exit, Error> {
@@ -155,6 +155,6 @@ async fn dispatch(
         ClientCommand::Doctor(options) => doctor::run(options, agent, advice, output).await,
         ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
         ClientCommand::Completions(options) => completions::print_script(options, output),
-        ClientCommand::Complete(line) => completions::complete(line, whole(), output).await,
+        ClientCommand::Complete(line) => completions::complete(line, root_command(), output).await,
     }
 }

@@ -13,7 +13,7 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
     let mut announced = Table::new(["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]);
     for (service, check) in &preview.services {
         let ports: Vec<String> = service.port_list().iter().map(format_port).collect();
-        announced.row([
+        announced.add_row([
             &service.name,
             &service.id,
             &service.hostname,
@@ -26,12 +26,12 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
     for (port, route) in &preview.routes.by_port {
         let endpoints = route.endpoints.iter();
         let to = Vec::from_iter(endpoints.map(|endpoint| endpoint.address.to_string())).join(", ");
-        routed.row([&port.to_string(), &route.service, route.mode.as_str(), &to]);
+        routed.add_row([&port.to_string(), &route.service, route.mode.as_str(), &to]);
     }
     let mut excluded = Table::new(["PORT", "SERVICE", "ID", "BECAUSE"]);
     for claim in &preview.routes.excluded {
         let (port, reason) = (claim.service_port.to_string(), claim.reason.to_string());
-        excluded.row([&port, &claim.service, &claim.id, &reason]);
+        excluded.add_row([&port, &claim.service, &claim.id, &reason]);
     }
     let path = preview.path.display();
     let services = pluralize(preview.services.len(), "service");
@@ -47,9 +47,9 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
         let rows = table.lines(output.width.saturating_sub(2));
         lines.extend(rows.iter().map(|row| format!("  {row}")));
     }
-    for remark in &preview.remarks {
-        let remark = printable_message(&format!("remark: {remark}"));
-        lines.extend([String::new(), remark]);
+    for warning in &preview.warnings {
+        let warning = printable_message(&format!("remark: {warning}"));
+        lines.extend([String::new(), warning]);
     }
     lines
 }

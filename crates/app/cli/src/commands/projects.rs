@@ -25,12 +25,12 @@ pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str
 
 /// Returns the names of the services that the argument `word` selects. It is tried as a full
 /// service name first, then as a project name, and then as a Compose service name.
-pub(super) fn select_services<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
-    let project = word.strip_suffix('/').unwrap_or(word);
+pub(super) fn select_services<'a>(selector: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
+    let project = selector.strip_suffix('/').unwrap_or(selector);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
-        &|service| service.name == word,
+        &|service| service.name == selector,
         &|service| split_project_name(service).is_some_and(|(name, _)| name == project),
-        &|service| split_project_name(service).is_some_and(|(_, name)| name == word),
+        &|service| split_project_name(service).is_some_and(|(_, name)| name == selector),
     ];
     let mut selections = rules.into_iter().map(|selects| {
         let selected = services.iter().filter(|service| selects(service));
@@ -43,14 +43,17 @@ pub(super) fn select_services<'a>(word: &str, services: &'a [ServiceSummary]) ->
 
 /// Returns a note that names the hosts which run a service in `tcp` mode while other hosts run it
 /// in `http` mode.
-pub(super) fn missing_http_note(service: &ServiceSummary) -> Option<String> {
+pub(super) fn mixed_proxy_modes_note(service: &ServiceSummary) -> Option<String> {
     let hosts = Vec::from_iter(service.tcp_hosts.iter().cloned());
     (!hosts.is_empty()).then(|| format!("--http is missing on {}", abbreviated_list(&hosts)))
 }
 
 /// Returns one hint per project to switch to `http` mode, if the project has services in `tcp` mode
 /// that may speak HTTP. Only services that pass `is_shown` are considered.
-pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool) -> Vec<Problem> {
+pub(super) fn http_mode_hints(
+    all: &[ServiceSummary],
+    is_shown: &dyn Fn(&str) -> bool,
+) -> Vec<Problem> {
     let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for service in all
         .iter()
@@ -125,7 +128,7 @@ mod tests {
 
     #[test]
     fn word_selects_a_service_before_a_project_and_a_short_name() {
-        for (word, expected) in [
+        for (selector, expected) in [
             ("web", "web"),
             ("blog", "blog/db blog/web"),
             ("blog/", "blog/db blog/web"),
@@ -136,16 +139,16 @@ mod tests {
             ("loki", ""),
         ] {
             assert_eq!(
-                select_services(word, &services()).join(" "),
+                select_services(selector, &services()).join(" "),
                 expected,
-                "{word}"
+                "{selector}"
             );
         }
     }
 
     #[test]
     fn hint_leaves_out_databases_and_labelled_services() {
-        let hints = http_hints(&services(), &|_| true);
+        let hints = http_mode_hints(&services(), &|_| true);
         expect_test::expect![[r#"
             HTTP errors of web (blog) are not measured; to measure them, set `http: true` in sidecar.yaml, or add `--http web` to your deploy on each of its hosts
             HTTP errors of api, web (shop) are not measured; to measure them, set `http: true` in sidecar.yaml, or add `--http SERVICE` to your deploy on each of its hosts"#]]
@@ -156,7 +159,7 @@ mod tests {
     fn hint_names_the_host_that_lacks_the_mode() {
         let mut services = services();
         services[5].tcp_hosts.insert("web-02".to_owned());
-        let hint = http_hints(&services, &|_| true)[1].to_string();
+        let hint = http_mode_hints(&services, &|_| true)[1].to_string();
         assert!(
             hint.ends_with("`--http web` to your deploy on web-02"),
             "{hint}"

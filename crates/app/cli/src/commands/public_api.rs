@@ -49,7 +49,7 @@ pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) 
     let problem = Problem::warning("api", what)
         .because("unless a firewall closes the port, anyone can list all services and hosts")
         .fix("set SIDECAR_API_TOKEN and SIDECAR_API_TOKEN_READS=true, or restart the agent with");
-    Some(problem.run(format!("SIDECAR_HTTP_BIND={loopback}")))
+    Some(problem.with_command(format!("SIDECAR_HTTP_BIND={loopback}")))
 }
 
 /// Returns a public address that reaches a socket bound to `bound`, on a host with the addresses

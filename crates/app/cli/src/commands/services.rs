@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::schema::{
-    Cause, CauseCode, CheckFailures, Counts, Instance, InstanceStatus, Instances, Overview, Port,
-    ServiceSummary, Services,
+    CauseCode, CheckFailures, Instance, InstanceCounts, InstanceStatus, Instances, OutageCause,
+    Overview, Port, ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use problem::{Code, Error, Exit, shell_quote};
+use problem::{Error, Exit, ProblemCode, shell_quote};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sys::text::suggest::similar_names;
@@ -15,7 +15,7 @@ use sys::text::suggest::similar_names;
 use super::{projects, traffic::FailingTraffic};
 use crate::{
     api_client::{
-        address::Connection,
+        address::ConnectionFlags,
         agent::{AgentClient, JsonResponse},
         queries::InstanceFilter,
         staleness,
@@ -38,19 +38,19 @@ pub struct Options {
     host: Option<String>,
     /// Show the instances with this status; gone includes down (on a dead host).
     #[arg(long, value_name = "STATUS", ignore_case = true)]
-    status: Option<Status>,
+    status: Option<StatusFilter>,
     /// Include the instances that are gone.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Status {
+enum StatusFilter {
     #[value(alias = "healthy")]
     Alive,
     Unhealthy,
@@ -62,7 +62,7 @@ enum Status {
     Down,
 }
 
-impl Status {
+impl StatusFilter {
     /// Returns the corresponding API status.
     fn api_status(self) -> InstanceStatus {
         match self {
@@ -166,7 +166,7 @@ impl ListingPrinter<'_> {
         let filter = InstanceFilter {
             service,
             host: host.as_deref(),
-            status: status.map(Status::api_status),
+            status: status.map(StatusFilter::api_status),
         };
         let document = agent.filtered_instances(filter).await?;
         let Instances { instances: all, .. } = document.deserialize()?;
@@ -198,9 +198,9 @@ impl ListingPrinter<'_> {
         } else {
             let (mut failures, failing) = tokio::join!(
                 agent.fetch_check_failures(&listed),
-                FailingTraffic::fetch_quickly(agent)
+                FailingTraffic::fetch_with_short_timeout(agent)
             );
-            failures.extend(non_home_copy_reasons(agent, &listed).await?);
+            failures.extend(reasons_for_instances_off_home(agent, &listed).await?);
             let table = instances_table(
                 &listed,
                 &self.overview.now,
@@ -247,7 +247,8 @@ impl ListingPrinter<'_> {
                     .await,
             )
         };
-        let (checks, failing) = tokio::join!(checks, FailingTraffic::fetch_quickly(agent));
+        let (checks, failing) =
+            tokio::join!(checks, FailingTraffic::fetch_with_short_timeout(agent));
         let down = failing.down_services(all);
         let count = listed.len();
         listed.retain(|service| {
@@ -260,7 +261,10 @@ impl ListingPrinter<'_> {
             .table(&services_table(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
             if all.iter().all(|service| service.name != *name) {
-                print_message(&format!("{name} is down: {}", Cause::NO_INSTANCE_TEXT));
+                print_message(&format!(
+                    "{name} is down: {}",
+                    OutageCause::NO_INSTANCE_TEXT
+                ));
             }
         }
         warn_missing_services(agent, &listed).await;
@@ -303,7 +307,7 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
     // Ignore errors: the table is complete without the agent's problems.
     for problem in agent.local_status().await.unwrap_or_default().problems {
         let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
-        if problem.code == Some(Code::MissingService)
+        if problem.code == Some(ProblemCode::MissingService)
             && listed
                 .iter()
                 .any(|service| service.project.as_deref() == project)
@@ -333,7 +337,7 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
 
 /// Returns a reason for each instance that gets no traffic because it is not on its service's home
 /// (the host that holds the data).
-async fn non_home_copy_reasons(
+async fn reasons_for_instances_off_home(
     agent: &AgentClient,
     instances: &[&Instance],
 ) -> Result<CheckFailures, Error> {
@@ -392,7 +396,7 @@ fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
     text.extend(name.map(|name| format!(" of {name:?}")));
     text.extend(host.map(|host| format!(" on {host:?}")));
     text.extend(options.status.map(|status| match status {
-        Status::Tombstone => " that are Gone or Down".to_owned(),
+        StatusFilter::Tombstone => " that are Gone or Down".to_owned(),
         _ => format!(" that are {status:?}"),
     }));
     let unknown = name.filter(|name| projects::select_services(name, services).is_empty());
@@ -421,7 +425,9 @@ fn services_table(
     checks: &HashMap<String, String>,
     failing: &FailingTraffic,
 ) -> Table {
-    let headings = ["SERVICE"].into_iter().chain(Counts::TABLE_HEADINGS);
+    let headings = ["SERVICE"]
+        .into_iter()
+        .chain(InstanceCounts::TABLE_HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
     for service in services {
         let counts = service.instances.table_cells();
@@ -431,7 +437,7 @@ fn services_table(
             .map(u16::to_string);
         let causes = format_causes(service, checks.get(&service.name), failing);
         let causes = match causes.is_empty() {
-            true => projects::missing_http_note(service).unwrap_or_default(),
+            true => projects::mixed_proxy_modes_note(service).unwrap_or_default(),
             false => causes,
         };
         let others = [
@@ -444,7 +450,7 @@ fn services_table(
             },
         ];
         let cells = [service.name.clone()].into_iter().chain(counts);
-        table.row(cells.chain(others));
+        table.add_row(cells.chain(others));
     }
     table
 }
@@ -458,15 +464,15 @@ pub(super) fn format_causes(
 ) -> String {
     let has_healthy = service.instances.alive > 0;
     let check = check.map_or("its check fails", String::as_str);
-    let with_evidence = |cause: Cause| match cause.code {
+    let with_evidence = |cause: OutageCause| match cause.code {
         CauseCode::Unhealthy if has_healthy => format!("{}: {check}", cause.text),
         CauseCode::Unhealthy => check.to_owned(),
         _ => cause.text,
     };
     let mut causes: Vec<String> = service.causes().into_iter().map(with_evidence).collect();
-    match failing.describe_service(&service.name) {
+    match failing.describe_service_failures(&service.name) {
         Some(calls) if has_healthy => causes.insert(0, calls),
-        Some(_) if causes.is_empty() => causes.push(Cause::STOPPED_TEXT.to_owned()),
+        Some(_) if causes.is_empty() => causes.push(OutageCause::STOPPED_TEXT.to_owned()),
         _ => {}
     }
     causes.join("; ")
@@ -487,9 +493,9 @@ fn instances_table(
         let reason = match (instance.down, failures.get(&key)) {
             (true, _) => Some("its host is dead".to_owned()),
             (false, Some(failure)) => Some(failure.clone()),
-            (false, None) => failing.describe_instance(&key.0, &key.1),
+            (false, None) => failing.describe_instance_failures(&key.0, &key.1),
         };
-        table.row([
+        table.add_row([
             instance.name.clone(),
             instance.hostname.clone(),
             instance.id.clone(),

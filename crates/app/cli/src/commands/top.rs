@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::SUMMARY_WINDOWS;
-use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
+use api::schema::{CallUnit, ServiceTraffic, Services, TrafficSummary, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use problem::{Error, Exit};
 use sys::text::pluralize;
@@ -19,7 +19,7 @@ use super::{
     },
 };
 use crate::{
-    api_client::{address::Connection, agent::AgentClient},
+    api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
         output::{Output, print_message},
         screen::{Screen, ScreenEvent},
@@ -33,7 +33,7 @@ use crate::{
 const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of projects that get a hint to switch to `http` mode, so that the table keeps
 /// most of the screen.
-const PROJECT_HINTS_MAX: usize = 2;
+const HTTP_MODE_HINTS_MAX: usize = 2;
 const SPARKLINE_BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Command line options.
@@ -47,16 +47,16 @@ pub struct Options {
     window: String,
     /// Column to sort by. In a terminal, press s to change it.
     #[arg(long, value_name = "COLUMN", default_value = "rate")]
-    sort: Column,
+    sort: SortColumn,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document once, with the callers of each service.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Column {
+enum SortColumn {
     Service,
     Rate,
     Errors,
@@ -99,7 +99,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         run_live_view(&agent, options, first, screen).await?;
     } else {
         output.table(&traffic_table(&first.summary, options.sort))?;
-        failure_and_gap_notes(&first)
+        failure_and_missing_stats_notes(&first)
             .iter()
             .for_each(|note| print_message(note));
     }
@@ -123,19 +123,19 @@ async fn fetch_sample(
         );
         summary
             .services
-            .retain(|figures| figures.name == name || selected.contains(&figures.name));
+            .retain(|stats| stats.name == name || selected.contains(&stats.name));
         unknown = (selected.is_empty() && summary.services.is_empty())
             .then(|| unknown_name_hint(name, &services));
         down.retain(|down| down == name || selected.contains(down));
     }
-    let has_row = |name: &str| summary.services.iter().any(|figures| figures.name == name);
-    let hints = projects::http_hints(&services, &has_row);
+    let has_row = |name: &str| summary.services.iter().any(|stats| stats.name == name);
+    let hints = projects::http_mode_hints(&services, &has_row);
     Ok(TrafficSnapshot {
         down,
         hints: Vec::from_iter(
             hints
                 .iter()
-                .take(PROJECT_HINTS_MAX)
+                .take(HTTP_MODE_HINTS_MAX)
                 .map(|hint| printable_message(&hint.to_string())),
         ),
         summary,
@@ -143,7 +143,7 @@ async fn fetch_sample(
     })
 }
 
-async fn fetch_sample_at(
+async fn sleep_then_fetch_sample(
     agent: &AgentClient,
     window: &str,
     name: Option<&str>,
@@ -171,7 +171,12 @@ async fn run_live_view(
 ) -> Result<(), Error> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
     let name = options.name.as_deref();
-    let mut next = Box::pin(fetch_sample_at(agent, window, name, next_refresh(&latest)));
+    let mut next = Box::pin(sleep_then_fetch_sample(
+        agent,
+        window,
+        name,
+        next_refresh(&latest),
+    ));
     loop {
         screen.draw(|width| match &latest {
             Ok(sample) => build_frame(sample, sort, width),
@@ -183,14 +188,14 @@ async fn run_live_view(
         tokio::select! {
             received = &mut next => {
                 latest = received;
-                next = Box::pin(fetch_sample_at(agent, window, name, next_refresh(&latest)));
+                next = Box::pin(sleep_then_fetch_sample(agent, window, name, next_refresh(&latest)));
             }
             input = screen.next_input() => match input {
                 ScreenEvent::End | ScreenEvent::Letter(b'q') => return Ok(()),
-                ScreenEvent::Letter(b's') => sort = next_in_cycle(Column::value_variants(), sort),
+                ScreenEvent::Letter(b's') => sort = next_in_cycle(SortColumn::value_variants(), sort),
                 ScreenEvent::Letter(b'w') => {
                     window = next_in_cycle(&SUMMARY_WINDOWS.map(|(name, _)| name), window);
-                    next = Box::pin(fetch_sample_at(agent, window, name, Instant::now()));
+                    next = Box::pin(sleep_then_fetch_sample(agent, window, name, Instant::now()));
                 }
                 ScreenEvent::Letter(_) | ScreenEvent::Redraw => {}
             },
@@ -204,7 +209,7 @@ fn next_in_cycle<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
 }
 
-fn build_frame(sample: &TrafficSnapshot, sort: Column, width: usize) -> ScreenFrame {
+fn build_frame(sample: &TrafficSnapshot, sort: SortColumn, width: usize) -> ScreenFrame {
     let summary = &sample.summary;
     let mut windows = SUMMARY_WINDOWS.iter();
     let window = windows.find(|(_, seconds)| *seconds == summary.window_seconds);
@@ -218,7 +223,7 @@ fn build_frame(sample: &TrafficSnapshot, sort: Column, width: usize) -> ScreenFr
     );
     let mut head = [
         vec![heading],
-        failure_and_gap_notes(sample),
+        failure_and_missing_stats_notes(sample),
         vec![String::new()],
     ]
     .concat();
@@ -234,7 +239,7 @@ fn build_frame(sample: &TrafficSnapshot, sort: Column, width: usize) -> ScreenFr
 
 /// Returns the notes to show with the table. They name the failing services, whose rows may be off
 /// screen, and then say which statistics are missing.
-fn failure_and_gap_notes(
+fn failure_and_missing_stats_notes(
     TrafficSnapshot {
         summary,
         down,
@@ -278,14 +283,14 @@ fn failure_and_gap_notes(
     notes
 }
 
-fn traffic_table(summary: &TrafficSummary, sort: Column) -> Table {
+fn traffic_table(summary: &TrafficSummary, sort: SortColumn) -> Table {
     let key = |service: &ServiceTraffic| match sort {
-        Column::Service => None,
-        Column::Rate => Some(service.per_second),
-        Column::Errors => service.error_share,
-        Column::Median => service.p50_ms,
-        Column::P99 => service.p99_ms,
-        Column::Open => Some(service.open as f64),
+        SortColumn::Service => None,
+        SortColumn::Rate => Some(service.per_second),
+        SortColumn::Errors => service.error_share,
+        SortColumn::Median => service.p50_ms,
+        SortColumn::P99 => service.p99_ms,
+        SortColumn::Open => Some(service.open as f64),
     };
     let key = |service| key(service).unwrap_or(-1.0);
     let mut services = Vec::from_iter(&summary.services);
@@ -295,8 +300,8 @@ fn traffic_table(summary: &TrafficSummary, sort: Column) -> Table {
     ]);
     for service in services {
         let rate = match service.unit {
-            Unit::Requests => " req/s",
-            Unit::Connections => " conn/s",
+            CallUnit::Requests => " req/s",
+            CallUnit::Connections => " conn/s",
         };
         let cell = |value: Option<f64>, unit| value.map(|value| format_number(value) + unit);
         let mut errors = format_percent(service.error_share);
@@ -312,7 +317,7 @@ fn traffic_table(summary: &TrafficSummary, sort: Column) -> Table {
             Some(service.open.to_string()),
             Some(sparkline(&service.curve)),
         ];
-        table.row(cells.map(Option::unwrap_or_default));
+        table.add_row(cells.map(Option::unwrap_or_default));
     }
     table
 }
@@ -376,7 +381,7 @@ mod tests {
             hints: Vec::new(),
             unknown: None,
         };
-        let ScreenFrame { head, rows } = build_frame(&sample, Column::P99, 80);
+        let ScreenFrame { head, rows } = build_frame(&sample, SortColumn::P99, 80);
         expect![[r#"
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit
             down: mail
@@ -391,9 +396,9 @@ mod tests {
             shop       1234 req/s    12 %    0.42 ms  9.1 ms   0     ▁▂▅█
             db         <0.01 conn/s  0 %*    -        -        8     ▁▁"#]]
         .assert_eq(&[head, rows.concat()].concat().join("\n"));
-        let columns = Column::value_variants().iter();
+        let columns = SortColumn::value_variants().iter();
         let first =
-            |sort: &Column| traffic_table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
+            |sort: &SortColumn| traffic_table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
         let expected = ["db", "sh", "sh", "we", "we", "db"];
         assert_eq!(Vec::from_iter(columns.map(first)), expected);
     }

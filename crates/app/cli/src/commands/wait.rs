@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
-use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
+use api::schema::{Instance, Services, WaitInstanceState, WaitOutcome, WaitResponse};
 use clap::Args;
 use problem::{Error, Exit};
 use sys::text::values::format_duration;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    drain::{note_sticky_sessions, parse_duration_up_to},
+    drain::{parse_duration_up_to, print_sticky_sessions_note},
     projects,
 };
 use crate::{
     api_client::{
-        address::Connection,
+        address::ConnectionFlags,
         agent::AgentClient,
         queries::WaitCondition,
         retry::RetryPolicy,
@@ -34,7 +34,7 @@ const CONTAINER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry policy for an agent that has just been started, for example by the previous line of a
 /// script.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(5),
+    timeout: Duration::from_secs(5),
     interval: Duration::from_millis(100),
 };
 
@@ -57,7 +57,7 @@ pub struct Options {
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = |text: &str| parse_duration_up_to(WAIT_TIMEOUT_MAX, text))]
     timeout: Duration,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
@@ -88,9 +88,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     } else {
         output.lines(&options.outcome_lines(&waited, output))?;
     }
-    for WaitedInstance { instance, .. } in &waited.instances {
+    for WaitInstanceState { instance, .. } in &waited.instances {
         if options.gone && instance.is_draining() {
-            note_sticky_sessions(instance);
+            print_sticky_sessions_note(instance);
         }
     }
     Ok(match waited.outcome {
@@ -103,13 +103,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Returns once the agent responds in any way.
 async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error> {
-    let within = AGENT_START_RETRY.within.min(timeout);
+    let within = AGENT_START_RETRY.timeout.min(timeout);
     let reach = async || match agent.overview().await {
         Err(error) if error.exit == Exit::Unreachable => Err(error),
         _ => Ok(()),
     };
     RetryPolicy {
-        within,
+        timeout: within,
         ..AGENT_START_RETRY
     }
     .run(reach, |_| true)
@@ -118,16 +118,16 @@ async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error
 
 /// Prints the full `PROJECT/SERVICE` names that the user may have meant. The command still waits
 /// for the name as typed, because a service with that name may be about to start.
-async fn suggest_full_names(agent: &AgentClient, word: &str) {
+async fn suggest_full_names(agent: &AgentClient, argument: &str) {
     let Ok(Services { services, .. }) = agent.services().await else {
         return;
     };
-    let mut names = projects::select_services(word, &services);
-    names.retain(|name| *name != word);
+    let mut names = projects::select_services(argument, &services);
+    names.retain(|name| *name != argument);
     if !names.is_empty() {
         let names = abbreviated_list(&Vec::from_iter(names.into_iter().map(str::to_owned)));
         print_message(&format!(
-            "waiting for exactly the name {word:?}; a service of a project needs its full name: {names}"
+            "waiting for exactly the name {argument:?}; a service of a project needs its full name: {names}"
         ));
     }
 }
@@ -154,7 +154,11 @@ impl Options {
 
     /// Returns a message if the argument also names a container that the result does not cover, in
     /// case the user meant that container.
-    fn ambiguity_notice(&self, subject: &ResolvedArgument<'_>, waited: &Waited) -> Option<String> {
+    fn ambiguity_notice(
+        &self,
+        subject: &ResolvedArgument<'_>,
+        waited: &WaitResponse,
+    ) -> Option<String> {
         if waited.instances.is_empty() && subject.is_unknown_name() {
             return Some(LOCAL_NAMES_HINT.to_owned());
         }
@@ -175,7 +179,7 @@ impl Options {
         })
     }
 
-    fn outcome_lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
+    fn outcome_lines(&self, waited: &WaitResponse, output: &Output) -> Vec<String> {
         // Name the instances as the user did, such as `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
@@ -227,13 +231,13 @@ impl Options {
     }
 }
 
-fn name_and_role(waited: &WaitedInstance) -> String {
+fn name_and_role(waited: &WaitInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let role = if waited.standby { " (standby)" } else { "" };
     format!("{id} on {host}{role}")
 }
 
-fn instance_line(waited: &WaitedInstance) -> String {
+fn instance_line(waited: &WaitInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let mut line = format!("  {id} on {host} is {}", waited.instance.display_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));

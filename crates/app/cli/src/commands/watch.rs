@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 use super::until_interrupted;
 use crate::{
     api_client::{
-        address::Connection,
+        address::ConnectionFlags,
         agent::AgentClient,
         events::{ServerSentEvent, Subscription},
     },
     terminal::{
-        output::{Colour, Output, RecurringMessages, print_message, stdout_closed},
+        output::{Colour, Output, RecurringMessages, print_message, wait_for_stdout_close},
         text::{format_millis, format_timestamp_millis, printable},
         wrap::display_width,
     },
@@ -35,7 +35,7 @@ pub struct Options {
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's changes, one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -45,7 +45,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let agent = AgentClient::from_connection(&options.connection)?;
     tokio::select! {
         outcome = until_interrupted(options.watch(&agent, output)) => outcome,
-        () = stdout_closed() => Ok(Exit::Ok),
+        () = wait_for_stdout_close() => Ok(Exit::Ok),
     }
 }
 
@@ -151,7 +151,7 @@ async fn reconnect(
             }
             // A rejected client stays rejected, so do not retry.
             Err(failure) if failure.exit == Exit::Refused => return Err(failure),
-            Err(failure) => notices.set([failure.to_string()]),
+            Err(failure) => notices.update_and_print_new([failure.to_string()]),
         }
     }
 }
@@ -213,7 +213,7 @@ mod tests {
         .await;
         let options = Options {
             service: service.map(str::to_owned),
-            connection: Connection::default(),
+            connection: ConnectionFlags::default(),
             json,
         };
         let mut output = Output::buffer();

@@ -15,7 +15,7 @@ use sys::files::user_file;
 use crate::packaged::SETTINGS_FILE;
 
 const PROJECT_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const PROJECT_FILE_BYTES_MAX: u64 = 16 << 20;
 /// Variables that select an agent.
 const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 
@@ -65,14 +65,14 @@ fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
     };
     let file = find_project_file(directory)?;
     let name = file.file_name()?.to_string_lossy();
-    let text = user_file::read(&file, FILE_BYTES_MAX).ok()?;
+    let text = user_file::read(&file, PROJECT_FILE_BYTES_MAX).ok()?;
     let settings = Settings::parse(&name, &text);
     let destination = shell_quote(&settings.hosts.first()?.0);
     // Quoted twice: for the local shell, and for the remote one.
     let args = Vec::from_iter(args.iter().map(|arg| shell_quote(&shell_quote(arg)))).join(" ");
     let problem = Problem::failed("agent", "no agent is running on this machine")
         .fix(format!("run the command on a host from {name}"))
-        .run(format!("{ssh} {destination} {sidecar} {args}"));
+        .with_command(format!("{ssh} {destination} {sidecar} {args}"));
     Some(problem)
 }
 

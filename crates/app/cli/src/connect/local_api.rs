@@ -6,11 +6,11 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use api::{
     http::{self, AccessPolicy, Api, EventLog, HostListCache, ProcessRole},
     local_status::LocalStatus,
-    schema::{Plane, StandInDirectory},
+    schema::{DataPlaneInfo, StandInDirectory},
 };
 use cluster_state::{
     route_ack::{AckResult, Confirmation},
-    writer::RoutingRequest,
+    writer::ConfirmRoutingRequest,
 };
 use config::Config;
 use guest::{GuestOutputs, GuestPublisher, StatusReader};
@@ -26,7 +26,7 @@ use traffic::{ClusterTraffic, HostTraffic};
 #[derive(Debug)]
 pub(super) struct LocalApi {
     api: Api,
-    routing_rx: mpsc::Receiver<RoutingRequest>,
+    routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
 }
 
 impl LocalApi {
@@ -56,7 +56,7 @@ impl LocalApi {
             envoy_v1: http::EnvoyV1Settings {
                 bind: GuestPublisher::BIND_ADDRESS,
                 use_hostnames: false,
-                entrance: ApiAlias::new(config.http_bind, 0),
+                api_alias: ApiAlias::new(config.http_bind, 0),
             },
             routing_tx,
             history: Default::default(),
@@ -69,12 +69,12 @@ impl LocalApi {
             metrics: Arc::new(String::new),
             ready_rx: outputs.pending_tx.subscribe(),
             event_log,
-            proxy: Plane {
+            proxy: DataPlaneInfo {
                 plane: drivers::kinds::DataPlaneKind::Builtin.name().into(),
                 bind_ip: Some(GuestPublisher::BIND_ADDRESS),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
-                    container: sys::process::container::own_id(),
+                    container: sys::process::container::own_container_id(),
                     locks: false,
                 }),
             },
@@ -125,7 +125,7 @@ impl LocalApi {
 
 /// Confirms each routing request of `sidecar wait` at once. A request arrives only after this
 /// process's own routes meet the condition, and `sidecar connect` does not ask other hosts.
-async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequest>) {
+async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>) {
     while let Some(request) = routing_rx.recv().await {
         let own = Confirmation {
             host: host.clone(),

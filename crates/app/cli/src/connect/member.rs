@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
+use api::schema::{DataPlaneInfo, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
 use guest::{GuestOutputs, MemberPort, MemberService, PortForward};
 use problem::{Error, Exit, Problem};
@@ -17,7 +17,7 @@ use routes::PortKey;
 use routes::View;
 
 use crate::api_client::{
-    address::{Connection, connect_address},
+    address::{ConnectionFlags, local_connect_address},
     agent::AgentClient,
 };
 
@@ -32,7 +32,7 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) struct LocalMemberAgent {
     agent: AgentClient,
     pub(super) hostname: String,
-    plane: Plane,
+    plane: DataPlaneInfo,
     /// The project ports that the agent's proxy serves for this process, with their addresses.
     shared_ports: Vec<(String, PortKey, SocketAddr)>,
 }
@@ -40,7 +40,7 @@ pub(super) struct LocalMemberAgent {
 impl LocalMemberAgent {
     /// Finds the agent of this host; `None` if none is running.
     pub(super) async fn find() -> Result<Option<Self>, Error> {
-        let agent = AgentClient::from_connection(&Connection::default())?;
+        let agent = AgentClient::from_connection(&ConnectionFlags::default())?;
         if !agent.endpoint.is_this_host() {
             return Ok(None);
         }
@@ -89,15 +89,15 @@ impl LocalMemberAgent {
         let overview = self.agent.overview().await?;
         // Fail while the agent is still starting. It reports no routes yet, although its proxy
         // still serves those of the previous agent.
-        let mut awaited = overview.status.awaited.iter();
-        if let Some(part) =
-            awaited.find(|part| !["proxy", View::PENDING_CATALOG_SYNC].contains(&part.as_str()))
+        let mut pending = overview.status.awaited.iter();
+        if let Some(part) = pending
+            .find(|part| !["proxy", View::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str()))
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem
                 .because(format!("it is waiting for: {part}"))
                 .fix("try again in a few seconds; if the problem remains, run");
-            return Err(Error::new(Exit::No, problem.run("sidecar doctor")));
+            return Err(Error::new(Exit::No, problem.with_command("sidecar doctor")));
         }
         let services = self.agent.services().await?;
         let routes = self.agent.routes().await?;
@@ -114,7 +114,7 @@ impl LocalMemberAgent {
         forwards: &[PortForward],
     ) -> Result<(), Error> {
         for MemberService { name, ports } in services {
-            ports.extend(forwarded_scrape_port(name, ports, forwards));
+            ports.extend(forwarded_metrics_port(name, ports, forwards));
             for port in ports {
                 let is_forwarded = forwards
                     .iter()
@@ -125,7 +125,7 @@ impl LocalMemberAgent {
                 {
                     let none = "this host serves no service ports: SIDECAR_PROXY is none";
                     let bind = self.plane.bind_ip.ok_or_else(|| Error::msg(none))?;
-                    port.address = Some(connect_address(SocketAddr::new(bind, port.key.1)));
+                    port.address = Some(local_connect_address(SocketAddr::new(bind, port.key.1)));
                 }
             }
         }
@@ -137,8 +137,10 @@ impl LocalMemberAgent {
         service: &str,
         port: PortKey,
     ) -> Result<SocketAddr, Error> {
-        let mut loans = self.shared_ports.iter();
-        if let Some((.., address)) = loans.find(|loan| loan.0 == service && loan.1 == port) {
+        let mut shared_ports = self.shared_ports.iter();
+        if let Some((.., address)) =
+            shared_ports.find(|shared| shared.0 == service && shared.1 == port)
+        {
             return Ok(*address);
         }
         let address = self.share_socket_with_proxy(service, port).await?;
@@ -172,7 +174,7 @@ impl LocalMemberAgent {
 
 /// Returns the metrics scrape port of a Compose service, if the user asked to forward that port
 /// number. It needs this special case because it is not in the service's `ports`.
-fn forwarded_scrape_port(
+fn forwarded_metrics_port(
     service: &str,
     ports: &[MemberPort],
     forwards: &[PortForward],
@@ -182,7 +184,7 @@ fn forwarded_scrape_port(
         routes::scrape_port(&|number| named().any(|port| port.key == (Protocol::Tcp, number)));
     let is_forwarded = forwards
         .iter()
-        .any(|forward| forward.names_port(service, number));
+        .any(|forward| forward.names_port_explicitly(service, number));
     (is_forwarded && named().next().is_some()).then_some(MemberPort {
         key: (Protocol::Tcp, number),
         is_named: true,

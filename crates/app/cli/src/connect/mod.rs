@@ -48,9 +48,9 @@ use crate::terminal::{Output, output::print_message};
 
 /// How long to wait for the first contact with a cluster member before running the command after
 /// `--`. Without such a command, the wait is unlimited.
-const FIRST_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of traffic samples that wait to be sent to a cluster member.
-const QUEUED_SAMPLES_MAX: usize = 16;
+const QUEUED_TRAFFIC_SAMPLES_MAX: usize = 16;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -64,7 +64,7 @@ pub struct Options {
 }
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let mut stops = ShutdownSignals::listen()
+    let mut signals = ShutdownSignals::listen()
         .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
     let member = match GuestSettings::is_guest_join_line_set() {
         true => None,
@@ -73,14 +73,14 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     raise_descriptor_limit();
     let (forwards, proxy_shutdown) = (options.forwards.clone(), CancellationToken::new());
     let (session, proxy) = match member {
-        Some(member) => start_on_member(member, forwards, proxy_shutdown.clone()),
+        Some(member) => start_member_session(member, forwards, proxy_shutdown.clone()),
         None => {
             let settings = GuestSettings::from_environment(!options.program.is_empty())?;
             logging::start(settings.config.log_level, settings.config.log_format);
-            start_guest(settings, forwards, proxy_shutdown.clone())?
+            start_guest_session(settings, forwards, proxy_shutdown.clone())?
         }
     };
-    let end = connect(options, session, &mut stops, output).await;
+    let end = connect(options, session, &mut signals, output).await;
     // Shut the proxy down so that it resets its open connections. If the process just exited, they
     // would be closed normally, and clients would mistake truncated data for complete data.
     proxy_shutdown.cancel();
@@ -103,7 +103,7 @@ enum SessionEnd {
 /// A run of `sidecar connect` whose proxy has started.
 struct ConnectSession {
     /// The future that keeps the local ports up to date. It completes only on failure.
-    following: Pin<Box<dyn Future<Output = Error> + Send>>,
+    port_updater: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: StatusReader,
     role: SessionRole,
 }
@@ -119,28 +119,28 @@ enum SessionRole {
 async fn connect(
     options: &Options,
     session: ConnectSession,
-    stops: &mut ShutdownSignals,
+    signals: &mut ShutdownSignals,
     output: &mut Output,
 ) -> Result<SessionEnd, Error> {
     let ConnectSession {
-        mut following,
+        port_updater: mut following,
         mut status_reader,
         role,
     } = session;
     let has_program = !options.program.is_empty();
-    let patience = if has_program {
-        FIRST_MEMBER_TIMEOUT
+    let contact_timeout = if has_program {
+        FIRST_CONTACT_TIMEOUT
     } else {
         Duration::MAX
     };
     let first = tokio::select! {
-        first = timeout(patience, status_reader.next()) => first.map_err(|_| {
+        first = timeout(contact_timeout, status_reader.next()) => first.map_err(|_| {
             Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable)
         })?,
         failure = &mut following => return Err(failure),
-        _ = stops.next() => return Ok(SessionEnd::Stopped(Exit::No)),
+        _ = signals.next() => return Ok(SessionEnd::Stopped(Exit::No)),
     };
-    require_ports(&first.ports, options)?;
+    require_usable_ports(&first.ports, options)?;
     // If a program is given after `--`, print to standard error, since standard output belongs to
     // that program.
     let mut errors = Output::stderr();
@@ -160,13 +160,13 @@ async fn connect(
     if has_program {
         sys::task::spawn(async move { print_message(&following.await.to_string()) });
         return Ok(SessionEnd::ProgramExited(
-            program::run(&options.program, stops).await,
+            program::run(&options.program, signals).await,
         ));
     }
     tokio::select! {
         never = print_changes(status_reader, first, output) => match never {},
         failure = following => Err(failure),
-        _ = stops.next() => Ok(SessionEnd::Stopped(Exit::Ok)),
+        _ = signals.next() => Ok(SessionEnd::Stopped(Exit::Ok)),
     }
 }
 
@@ -181,7 +181,7 @@ fn local_proxy(
         // The proxy's own problem reports suggest fixes meant for an agent's host. This command
         // shows its own fixes in the port table instead.
         reports_problems: false,
-        ..PlaneRunner::new(outputs.plane_views_tx.subscribe(), shutdown)
+        ..PlaneRunner::new(outputs.proxy_views_tx.subscribe(), shutdown)
     };
     let plane = BuiltinPlane::new(&options, GuestPublisher::BIND_ADDRESS, None);
     (
@@ -192,7 +192,7 @@ fn local_proxy(
 
 /// Starts a session on a host that is a cluster member. Returns the session, and the task that runs
 /// its local proxy.
-fn start_on_member(
+fn start_member_session(
     member: LocalMemberAgent,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
@@ -202,14 +202,14 @@ fn start_on_member(
     let session = ConnectSession {
         status_reader: outputs.status_reader(plane.status()),
         role: SessionRole::Member(member.hostname.clone()),
-        following: Box::pin(member.keep_ports_updated(forwards, outputs)),
+        port_updater: Box::pin(member.keep_ports_updated(forwards, outputs)),
     };
     (session, sys::task::spawn(planes.drive(plane)))
 }
 
 /// Starts a session as a guest, with a local proxy and a recorder for its traffic statistics.
 /// Returns the session, and the task that runs the proxy.
-fn start_guest(
+fn start_guest_session(
     settings: GuestSettings,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
@@ -231,8 +231,10 @@ fn start_guest(
     let (paths, plane_rx) = (plane.guest_tunnels(), plane.status());
     let proxy = sys::task::spawn(planes.drive(plane));
 
-    let (traffic, (member_tx, calls_rx)) =
-        (HostTraffic::default(), mpsc::channel(QUEUED_SAMPLES_MAX));
+    let (traffic, (member_tx, calls_rx)) = (
+        HostTraffic::default(),
+        mpsc::channel(QUEUED_TRAFFIC_SAMPLES_MAX),
+    );
     let recorder = Recorder {
         views_rx: planes.views_rx.clone(),
         sources_rx: watch::channel(Default::default()).1,
@@ -252,29 +254,32 @@ fn start_guest(
     let guest = GuestClient::new(&settings.line).map_err(|error| Error::msg(error.to_string()))?;
     let subscriber = Subscriber {
         search: MemberSearch::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
-        serving: GuestPublisher::new(&settings.line, forwards, outputs),
-        paths,
+        publisher: GuestPublisher::new(&settings.line, forwards, outputs),
+        tunnels: paths,
         traffic,
         calls_rx,
     };
     let session = ConnectSession {
-        following: Box::pin(async { rejection_error(subscriber.run().await) }),
+        port_updater: Box::pin(async { rejection_error(subscriber.run().await) }),
         status_reader,
         role: SessionRole::Guest(Box::new((local_api, settings))),
     };
     Ok((session, proxy))
 }
 
-fn rejection_error(refusal: Rejection) -> Error {
-    let problem = Problem::failed("guest", refusal.to_string())
+fn rejection_error(rejection: Rejection) -> Error {
+    let problem = Problem::failed("guest", rejection.to_string())
         .fix("to get a new invitation, run this on a cluster member");
-    Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))
+    Error::new(
+        Exit::Refused,
+        problem.with_command("sudo sidecar invite --guest"),
+    )
 }
 
 /// Fails if a port requested on the command line cannot work until the user does something. If a
 /// program is to be run (the command after `--`), also fails if another process occupies a port,
 /// because the program would reach that process instead of the service.
-fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
+fn require_usable_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
     // Count a port as taken only if another process occupies it. If two services of the cluster
     // want the same port number, the one that loses is not served at that number on any host, so

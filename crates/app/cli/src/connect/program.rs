@@ -49,14 +49,17 @@ impl ShutdownSignals {
 }
 
 /// Runs a program, and returns its exit code.
-pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 {
-    match run_forwarding_signals(words, stops).await {
+pub(super) async fn run(command_line: &[OsString], signals: &mut ShutdownSignals) -> i32 {
+    match run_forwarding_signals(command_line, signals).await {
         Ok(status) => {
             let of_signal = status.signal().map(|signal| EXIT_SIGNAL_BASE + signal);
             status.code().or(of_signal).unwrap_or(1)
         }
         Err(error) => {
-            print_message(&format!("cannot run {}: {error}", words[0].display()));
+            print_message(&format!(
+                "cannot run {}: {error}",
+                command_line[0].display()
+            ));
             match error.kind() {
                 ErrorKind::NotFound => EXIT_NOT_FOUND,
                 _ => EXIT_NOT_RUNNABLE,
@@ -68,12 +71,12 @@ pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 
 /// Runs the child command, and forwards signals to it instead of exiting: the child may still need
 /// the forwarded ports while it shuts down.
 async fn run_forwarding_signals(
-    words: &[OsString],
-    stops: &mut ShutdownSignals,
+    command_line: &[OsString],
+    signals: &mut ShutdownSignals,
 ) -> io::Result<ExitStatus> {
-    let mut command = Command::new(&words[0]);
+    let mut command = Command::new(&command_line[0]);
     let mut child = command
-        .args(&words[1..])
+        .args(&command_line[1..])
         .env_remove(TOKEN_ENV_VAR)
         .spawn()?;
     // Handle SIGHUP only after the spawn, so that under `nohup` the program inherits the ignored
@@ -83,7 +86,7 @@ async fn run_forwarding_signals(
     loop {
         let signal = tokio::select! {
             status = child.wait() => return status,
-            signal = stops.next() => signal,
+            signal = signals.next() => signal,
             _ = hangup.recv() => Signal::HUP,
         };
         // Do not forward SIGINT if there is a terminal, which has already sent it to the program. A

@@ -32,7 +32,7 @@ fn no_ports_suffix(status: &GuestStatus) -> &'static str {
 pub(super) fn ports_table(ports: &[GuestPort]) -> Table {
     let mut table = Table::new(["LOCAL", "SERVICE", "STATE"]);
     for port in ports {
-        table.row(port_row_cells(port));
+        table.add_row(port_row_cells(port));
     }
     table
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// start only once a project has its first service.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to reach a proxy. Clients wait in the listen backlog meanwhile.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 struct SharedSocket {
     /// Directory of the proxy's socket.
@@ -42,7 +42,7 @@ pub(super) async fn share_socket(
     port: PortKey,
 ) -> Result<SocketAddr, Error> {
     let failure = |error| handover_error(service, port.1, &error);
-    let directory = match directory.container == sys::process::container::own_id() {
+    let directory = match directory.container == sys::process::container::own_container_id() {
         true => directory.path.clone(),
         false => {
             match engine::stand_in_directory_host_path(&engine::docker_client(), directory).await {
@@ -54,7 +54,7 @@ pub(super) async fn share_socket(
         }
     };
     let (socket, address) = bind_local_socket(port.0).map_err(failure)?;
-    let loan = SharedSocket {
+    let shared = SharedSocket {
         directory: directory.into(),
         service: service.to_owned(),
         port,
@@ -62,17 +62,17 @@ pub(super) async fn share_socket(
     };
     let deadline = Instant::now() + HANDOVER_TIMEOUT;
     let channel = loop {
-        match loan.hand_to_proxy().await {
+        match shared.hand_to_proxy().await {
             Ok(channel) => break channel,
             Err(error)
                 if error.kind() == ErrorKind::PermissionDenied || deadline <= Instant::now() =>
             {
                 return Err(failure(error));
             }
-            Err(_) => sleep(RETRY_DELAY).await,
+            Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
         }
     };
-    sys::task::spawn(loan.hand_to_later_proxies(channel));
+    sys::task::spawn(shared.resend_after_proxy_restarts(channel));
     Ok(address)
 }
 
@@ -96,7 +96,7 @@ fn handover_error(service: &str, port: u16, error: &io::Error) -> Error {
     let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
     if error.kind() != ErrorKind::PermissionDenied {
         let problem = problem.because(format!("this host's proxy rejected the port: {error}"));
-        return Error::new(Exit::No, problem.run("sidecar doctor"));
+        return Error::new(Exit::No, problem.with_command("sidecar doctor"));
     }
     let service = shell_quote(service);
     let problem = problem
@@ -133,20 +133,20 @@ impl SharedSocket {
     }
 
     /// Hands the socket over again each time the proxy process is replaced. Never returns.
-    async fn hand_to_later_proxies(self, mut channel: StandInChannel) {
+    async fn resend_after_proxy_restarts(self, mut channel: StandInChannel) {
         loop {
             while let Ok((message, _)) = channel.receive().await {
                 if matches!(message, Message::Open(_)) {
-                    let refusal = Message::Refused(PORT_NOT_REQUESTED_REASON.to_owned());
+                    let rejection = Message::Refused(PORT_NOT_REQUESTED_REASON.to_owned());
                     // Ignore errors: the next read reports them.
-                    let _ = channel.send(&refusal, None).await;
+                    let _ = channel.send(&rejection, None).await;
                 }
             }
             drop(channel);
             channel = loop {
                 match self.hand_to_proxy().await {
                     Ok(channel) => break channel,
-                    Err(_) => sleep(RETRY_DELAY).await,
+                    Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
                 }
             };
         }

@@ -23,7 +23,7 @@ use self::unit::{SystemdUnit, UnitState};
 
 /// The agent's environment file, at the path that the package and its unit use.
 pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const SETTINGS_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// How the systemd service relates to the agent that a command is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,18 +42,18 @@ pub(crate) enum ServiceRole {
 
 /// The systemd service `sidecar` and its settings.
 #[derive(Debug)]
-pub(crate) struct PackagedService {
+pub(crate) struct SystemdService {
     pub(crate) role: ServiceRole,
     /// Whether commands use the systemd service's settings, because the user's shell sets none.
-    replaces_shell: bool,
+    uses_service_settings: bool,
     is_failing: bool,
     /// The service's settings, or the problem if one of its files cannot be read.
     pub(crate) settings: Result<ServiceSettings, Problem>,
     /// A warning if changed settings are waiting for a restart.
-    restart: Option<Problem>,
+    restart_warning: Option<Problem>,
 }
 
-impl PackagedService {
+impl SystemdService {
     /// Inspects the systemd service. Returns `None` if this host has no settings file, or if the
     /// unit reads no environment file. `has_answered` is true if an agent has already responded to
     /// this command.
@@ -74,10 +74,10 @@ impl PackagedService {
         let settings = read_service_settings(&unit);
         Some(Self {
             role,
-            replaces_shell: is_bare
+            uses_service_settings: is_bare
                 && matches!(role, ServiceRole::Running | ServiceRole::NextToStart),
             is_failing: unit.state == UnitState::Failing,
-            restart: restart_warning(&unit, settings.as_ref().ok())
+            restart_warning: restart_warning(&unit, settings.as_ref().ok())
                 .filter(|_| role == ServiceRole::Running),
             settings,
         })
@@ -85,8 +85,8 @@ impl PackagedService {
 
     /// Whether commands should use the systemd service's settings instead of the shell's
     /// environment.
-    pub(crate) fn replaces_shell(&self) -> bool {
-        self.replaces_shell
+    pub(crate) fn uses_service_settings(&self) -> bool {
+        self.uses_service_settings
     }
 
     /// Returns the configuration of the systemd service. If its settings file cannot be read, fails
@@ -108,7 +108,7 @@ impl PackagedService {
                 unreadable
                     .clone()
                     .fix("run the command as root")
-                    .run(format!("sudo sidecar {command}")),
+                    .with_command(format!("sudo sidecar {command}")),
             ],
         };
         if matches!(
@@ -123,11 +123,11 @@ impl PackagedService {
         if self.is_failing && errors.is_empty() {
             let failing = Problem::warning("service", "sidecar.service failed")
                 .fix("check its log")
-                .run("sudo journalctl --unit sidecar --lines 20 --no-pager");
+                .with_command("sudo journalctl --unit sidecar --lines 20 --no-pager");
             problems.push(failing);
         }
         // Suggest no restart if the settings are invalid, as it would take down the running agent.
-        problems.extend(self.restart.clone().filter(|_| errors.is_empty()));
+        problems.extend(self.restart_warning.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
                 PROBLEM_CATEGORY,
@@ -165,7 +165,7 @@ impl PackagedService {
         let has_lines = self
             .settings
             .as_ref()
-            .map_or(true, ServiceSettings::has_lines);
+            .map_or(true, ServiceSettings::has_assignment_lines);
         let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
         has_lines.then(|| Finding::ok(PROBLEM_CATEGORY, text))
     }
@@ -176,7 +176,7 @@ fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem>
     for path in &unit.files {
         let mut content = Vec::new();
         let file = File::open(path);
-        match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut content)) {
+        match file.and_then(|file| file.take(SETTINGS_FILE_BYTES_MAX).read_to_end(&mut content)) {
             Ok(_) => settings.add_file(path, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -215,5 +215,5 @@ fn restart_warning(unit: &SystemdUnit, settings: Option<&ServiceSettings>) -> Op
         PROBLEM_CATEGORY,
         "sidecar.service was not restarted after its settings changed",
     );
-    Some(problem.because(cause).run(RESTART_COMMAND))
+    Some(problem.because(cause).with_command(RESTART_COMMAND))
 }

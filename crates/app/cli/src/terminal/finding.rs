@@ -4,7 +4,7 @@
 //! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem,
 //! which scripts rely on.
 
-use problem::{Error, Finding, Mark, Problem};
+use problem::{Error, Finding, FindingStatus, Problem};
 
 use super::{
     output::{Colour, Output},
@@ -69,11 +69,11 @@ fn fits_on_one_line(line: &str, output: &Output) -> bool {
     display_width(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
 }
 
-pub(crate) fn status_symbol(state: Mark, output: &Output) -> String {
+pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {
     match state {
-        Mark::Ok => output.paint(Colour::Green, "✓"),
-        Mark::Warning => output.paint(Colour::Yellow, "!"),
-        Mark::Failed => output.paint(Colour::Red, "✗"),
+        FindingStatus::Ok => output.paint(Colour::Green, "✓"),
+        FindingStatus::Warning => output.paint(Colour::Yellow, "!"),
+        FindingStatus::Failed => output.paint(Colour::Red, "✗"),
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn line_has_cause_and_remedy_without_control_characters() {
         let problem = Problem::failed("port", "closed\u{1b}").because("in use");
-        let finding = problem.fix("stop it").run("kill 7").into();
+        let finding = problem.fix("stop it").with_command("kill 7").into();
         assert_eq!(
             format_finding(&finding, &Output::buffer()),
             "✗ port     closed\\u{1b}: in use → stop it: kill 7"
@@ -107,7 +107,7 @@ mod tests {
             Problem::failed("ssh", "cannot log in to web-02").because("permission denied");
         let error = problem
             .fix("install your key")
-            .run("ssh-copy-id web-02")
+            .with_command("ssh-copy-id web-02")
             .into();
         let mut output = Output::buffer();
         for width in [usize::MAX, 60] {
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn command_has_its_own_lines_on_a_terminal() {
         let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
-        let problem = problem.run("docker run -l 'Name=a b' -p 8080:80 registry/web");
+        let problem = problem.with_command("docker run -l 'Name=a b' -p 8080:80 registry/web");
         let mut output = Output::buffer();
         output.width = 40;
         let findings = [problem.clone().fix("publish it").into(), problem.into()];

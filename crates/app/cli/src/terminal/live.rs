@@ -14,7 +14,7 @@ const DEFAULT_HEIGHT: usize = 24;
 static LIVE_LINE_COUNT: Mutex<Option<usize>> = Mutex::new(None);
 
 /// The number of lines that can be redrawn. The cursor rests in the line below them.
-pub(crate) fn lines_max() -> usize {
+pub(crate) fn max_live_lines() -> usize {
     let height =
         rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
     if height == 0 {

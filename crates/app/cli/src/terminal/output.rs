@@ -194,7 +194,7 @@ impl Output {
 
 /// Returns once the reader of standard output has closed it. For a pipe, `poll` detects that
 /// without having to write anything.
-pub(crate) async fn stdout_closed() {
+pub(crate) async fn wait_for_stdout_close() {
     let (stdout, at_once) = (io::stdout(), Timespec::default());
     let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
     while poll(&mut polled, Some(&at_once)).is_err()
@@ -217,7 +217,7 @@ pub(crate) struct RecurringMessages(pub(crate) BTreeSet<String>);
 impl RecurringMessages {
     /// Sets the messages that currently apply, and prints those that did not apply at the last
     /// call.
-    pub(crate) fn set(&mut self, messages: impl IntoIterator<Item = String>) {
+    pub(crate) fn update_and_print_new(&mut self, messages: impl IntoIterator<Item = String>) {
         let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());
         self.0
             .difference(&previous)

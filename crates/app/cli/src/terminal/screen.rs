@@ -86,7 +86,7 @@ impl Screen {
     pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> ScreenFrame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;
-        let height = live::lines_max();
+        let height = live::max_live_lines();
         let ScreenFrame { head, rows } = frame(width);
         let frame = ScreenFrame {
             head: wrap_lines(&head, width),

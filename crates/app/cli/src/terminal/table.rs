@@ -36,7 +36,7 @@ impl Table {
     }
 
     /// Adds a row, with a cell for each heading.
-    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
+    pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
         let cells = cells.into_iter().map(|cell| match cell.as_ref() {
             "" => EMPTY_CELL.to_owned(),
             cell => printable(cell),
@@ -77,7 +77,7 @@ impl Table {
             }
             let mut lines = vec![line.trim_end().to_owned()];
             if index > 0 {
-                lines.extend(self.folded_lines(row, &folded, width));
+                lines.extend(self.overflow_column_lines(row, &folded, width));
             }
             rows.push(lines);
         }
@@ -107,7 +107,7 @@ impl Table {
     }
 
     /// Formats the values of a row in the `folded` columns, each after its heading.
-    fn folded_lines(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
+    fn overflow_column_lines(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         for &column in folded.iter().filter(|column| has_value(&row[**column])) {
             let value = format!("{}: {}", self.rows[0][column].to_lowercase(), row[column]);
@@ -137,8 +137,8 @@ mod tests {
     #[test]
     fn columns_are_aligned_and_cells_escaped() {
         let mut table = Table::new(["NAME", "PORT"]);
-        table.row(["a", "80"]);
-        table.row(["red\u{1b}[31m", ""]);
+        table.add_row(["a", "80"]);
+        table.add_row(["red\u{1b}[31m", ""]);
         let expected = r"NAME           PORT|a              80|red\u{1b}[31m  -";
         assert_eq!(table.lines(usize::MAX).join("|"), expected);
     }
@@ -146,8 +146,8 @@ mod tests {
     #[test]
     fn wide_table_drops_empty_columns_then_folds() {
         let mut table = Table::new(["NAME", "GONE", "MODE", "REASON"]);
-        table.row(["web", "0", "http", "status 503"]);
-        table.row(["db", "0", "tcp", ""]);
+        table.add_row(["web", "0", "http", "status 503"]);
+        table.add_row(["db", "0", "tcp", ""]);
         let texts = [28, 27, 21, 1].map(|width| table.lines(width).join("|"));
         expect_test::expect![[r#"
             NAME  GONE  MODE  REASON|web   0     http  status 503|db    0     tcp   -

@@ -9,7 +9,7 @@ pub(crate) use sys::text::format_timestamp_millis;
 /// otherwise be as long as a whole catalog record.
 const PRINTED_CHARS_MAX: usize = 400;
 /// Maximum number of names that a message lists before it only counts the rest.
-const NAMES_PER_SENTENCE_MAX: usize = 5;
+const LISTED_NAMES_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such
 /// as `\u{1b}`. The result is on one line and of bounded length.
@@ -54,10 +54,7 @@ pub(crate) fn printable_json(document: &str) -> String {
 
 /// Lists the first few names, made printable, and the number of the others.
 pub(crate) fn abbreviated_list(names: &[String]) -> String {
-    sys::text::format_list_up_to(
-        names.iter().map(|name| printable(name)),
-        NAMES_PER_SENTENCE_MAX,
-    )
+    sys::text::format_list_up_to(names.iter().map(|name| printable(name)), LISTED_NAMES_MAX)
 }
 
 /// Formats a number with two or more significant digits.

@@ -41,14 +41,20 @@ impl Viewport {
             return [head, rows.concat()].concat();
         }
         let mut lines = truncate_header(head, height / 2);
-        let room = height.saturating_sub(lines.len() + 1);
+        let lines_available = height.saturating_sub(lines.len() + 1);
         let last_page = rows
             .len()
-            .saturating_sub(rows_that_fit(rows.iter().rev(), room));
+            .saturating_sub(rows_that_fit(rows.iter().rev(), lines_available));
         self.first = self.first.min(last_page);
         let rest = &rows[self.first..];
-        self.page = rows_that_fit(rest.iter(), room).min(rest.len());
-        lines.extend(rest[..self.page].iter().flatten().take(room).cloned());
+        self.page = rows_that_fit(rest.iter(), lines_available).min(rest.len());
+        lines.extend(
+            rest[..self.page]
+                .iter()
+                .flatten()
+                .take(lines_available)
+                .cloned(),
+        );
         let (first, last, all) = (self.first + 1, self.first + self.page, rows.len());
         lines.push(format!(
             "rows {first} to {last} of {all}   ↑ ↓ space: scroll"
@@ -59,13 +65,16 @@ impl Viewport {
 
 /// Returns the number of rows that fit into `room` lines. It is at least one, so that the user can
 /// scroll past a row that is taller than the screen.
-fn rows_that_fit<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> usize {
+fn rows_that_fit<'a>(
+    rows: impl Iterator<Item = &'a Vec<String>>,
+    mut lines_available: usize,
+) -> usize {
     let mut count = 0;
     for row in rows {
-        let Some(rest) = room.checked_sub(row.len()) else {
+        let Some(rest) = lines_available.checked_sub(row.len()) else {
             break;
         };
-        room = rest;
+        lines_available = rest;
         count += 1;
     }
     count.max(1)

@@ -50,7 +50,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
                 .replace("OTHER", &other)
                 .as_bytes(),
         );
-        assert!(settings.written_key_location().is_some(), "{text}");
+        assert!(settings.attempted_key_location().is_some(), "{text}");
         let outcome = settings.resolve("web-01", &|_| Ok(None));
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
@@ -108,8 +108,8 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
 #[test]
 fn file_of_the_package_has_no_mistake_and_no_key() {
     let settings = settings(include_bytes!("../../../../../packaging/sidecar.default"));
-    assert!(!settings.has_lines());
-    assert_eq!(settings.written_key_location(), None);
+    assert!(!settings.has_assignment_lines());
+    assert_eq!(settings.attempted_key_location(), None);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn shell_variables_and_misspelt_settings_are_no_join_lines() {
         let settings = settings(line.as_bytes());
         let problems = settings.problems(&[]);
         assert_eq!(
-            (problems.len(), settings.written_key_location()),
+            (problems.len(), settings.attempted_key_location()),
             (1, None),
             "{problems:?}"
         );

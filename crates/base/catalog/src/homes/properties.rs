@@ -8,7 +8,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::*;
 
-const DB: &str = "shop/db";
+const DB_SERVICE_NAME: &str = "shop/db";
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ enum Event {
         home: usize,
     },
     /// Two hosts exchange their decisions in a periodic sync, unless a partition separates them.
-    Compare {
+    SyncPair {
         one: usize,
         other: usize,
     },
@@ -42,7 +42,7 @@ enum Event {
     },
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = Event> {
     let host = || 0..HOSTS.len();
     let reason = prop_oneof![
         Just(HomeReason::Move),
@@ -52,7 +52,7 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         (host(), host(), reason).prop_map(|(at, home, reason)| Event::Decide { at, home, reason }),
         (host(), host()).prop_map(|(at, home)| Event::FirstStart { at, home }),
-        (host(), host()).prop_map(|(one, other)| Event::Compare { one, other }),
+        (host(), host()).prop_map(|(one, other)| Event::SyncPair { one, other }),
         host().prop_map(|at| Event::Restart { at }),
         prop::array::uniform5(0..3_u8).prop_map(Event::Partition),
         (host(), any::<u32>()).prop_map(|(at, seconds)| Event::SetClock { at, seconds }),
@@ -61,7 +61,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// The test's own record of a home decision, against which the hosts' tables are checked.
 #[derive(Debug)]
-struct Observed {
+struct RecordedDecision {
     home: &'static str,
     /// The earlier decisions that the deciding host knew, as indexes into `Cluster::decisions`.
     known: BTreeSet<usize>,
@@ -72,29 +72,32 @@ struct Cluster {
     tables: [Homes; HOSTS.len()],
     sides: [u8; HOSTS.len()],
     clocks: [u32; HOSTS.len()],
-    decisions: Vec<Observed>,
+    decisions: Vec<RecordedDecision>,
     /// For each host, the decisions that have reached it, as indexes into `decisions`.
     known: [BTreeSet<usize>; HOSTS.len()],
 }
 
 impl Cluster {
-    fn after(events: &[Event], has_clocks: bool) -> Self {
+    fn after_events(events: &[Event], has_clocks: bool) -> Self {
         let mut cluster = Self::default();
         for event in events {
             match *event {
                 Event::Decide { at, home, reason } => {
-                    cluster.compare_with_all(at);
+                    cluster.sync_with_reachable(at);
                     cluster.decide(at, home, reason);
-                    cluster.compare_with_all(at);
-                    for host in cluster.reached_by(at) {
-                        assert_eq!(cluster.tables[host].host_of(DB), Some(HOSTS[home]));
+                    cluster.sync_with_reachable(at);
+                    for host in cluster.hosts_reachable_from(at) {
+                        assert_eq!(
+                            cluster.tables[host].host_of(DB_SERVICE_NAME),
+                            Some(HOSTS[home])
+                        );
                     }
                 }
                 Event::FirstStart { at, home } if cluster.tables[at].is_empty() => {
                     cluster.decide(at, home, HomeReason::FirstStart);
                 }
-                Event::Compare { one, other } if cluster.sides[one] == cluster.sides[other] => {
-                    cluster.compare(one, other);
+                Event::SyncPair { one, other } if cluster.sides[one] == cluster.sides[other] => {
+                    cluster.sync_pair(one, other);
                 }
                 Event::Restart { at } => {
                     let file = serde_json::to_vec(&cluster.tables[at]).unwrap();
@@ -102,13 +105,13 @@ impl Cluster {
                 }
                 Event::Partition(sides) => cluster.sides = sides,
                 Event::SetClock { at, seconds } if has_clocks => cluster.clocks[at] = seconds,
-                Event::FirstStart { .. } | Event::Compare { .. } | Event::SetClock { .. } => {}
+                Event::FirstStart { .. } | Event::SyncPair { .. } | Event::SetClock { .. } => {}
             }
         }
         cluster
     }
 
-    fn reached_by(&self, at: usize) -> Vec<usize> {
+    fn hosts_reachable_from(&self, at: usize) -> Vec<usize> {
         let hosts = 0..HOSTS.len();
         hosts
             .filter(|host| self.sides[*host] == self.sides[at])
@@ -116,26 +119,26 @@ impl Cluster {
     }
 
     fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
-        let occasion = HomeDecisionMetadata {
+        let metadata = HomeDecisionMetadata {
             by: "a",
             reason,
             now: Timestamp::EPOCH.plus(Duration::from_secs(self.clocks[at].into())),
-            members: self.reached_by(at).len(),
+            members: self.hosts_reachable_from(at).len(),
         };
         let before = self.tables[at].clone();
         self.tables[at]
-            .record_decision(DB, Some(HOSTS[home]), occasion)
+            .record_decision(DB_SERVICE_NAME, Some(HOSTS[home]), metadata)
             .unwrap();
         // Choosing the host that already is the home leaves the table unchanged, and does not count
         // as a decision.
         if self.tables[at] != before {
             let (home, known) = (HOSTS[home], self.known[at].clone());
             self.known[at].insert(self.decisions.len());
-            self.decisions.push(Observed { home, known });
+            self.decisions.push(RecordedDecision { home, known });
         }
     }
 
-    fn compare(&mut self, one: usize, other: usize) {
+    fn sync_pair(&mut self, one: usize, other: usize) {
         for (to, from) in [(one, other), (other, one)] {
             let (table, known) = (self.tables[from].clone(), self.known[from].clone());
             self.tables[to].merge(&table);
@@ -145,15 +148,15 @@ impl Cluster {
 
     /// Syncs the host `at` twice with every host that it can reach. The first pass collects their
     /// decisions, and the second spreads them.
-    fn compare_with_all(&mut self, at: usize) {
-        for other in self.reached_by(at).repeat(2) {
-            self.compare(at, other);
+    fn sync_with_reachable(&mut self, at: usize) {
+        for other in self.hosts_reachable_from(at).repeat(2) {
+            self.sync_pair(at, other);
         }
     }
 
     /// Returns the homes named by the latest decisions that the host `at` knows. A decision counts
     /// as latest unless another of these decisions was made with knowledge of it.
-    fn latest(&self, at: usize) -> BTreeSet<&str> {
+    fn latest_homes_known_at(&self, at: usize) -> BTreeSet<&str> {
         let known = &self.known[at];
         let is_followed = |position: &usize| {
             let mut others = known.iter();
@@ -168,17 +171,17 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn connected_hosts_agree_on_the_latest_decision(events in vec(event(), 0..60), at in 0..HOSTS.len(), heals in any::<bool>()) {
-        let mut cluster = Cluster::after(&events, true);
+    fn connected_hosts_agree_on_the_latest_decision(events in vec(arbitrary_event(), 0..60), at in 0..HOSTS.len(), heals in any::<bool>()) {
+        let mut cluster = Cluster::after_events(&events, true);
         if heals {
             cluster.sides = [0; HOSTS.len()];
         }
-        cluster.compare_with_all(at);
-        for host in cluster.reached_by(at) {
+        cluster.sync_with_reachable(at);
+        for host in cluster.hosts_reachable_from(at) {
             prop_assert_eq!(&cluster.tables[host], &cluster.tables[at]);
         }
-        let latest = cluster.latest(at);
-        let Some(home) = cluster.tables[at].get(DB) else {
+        let latest = cluster.latest_homes_known_at(at);
+        let Some(home) = cluster.tables[at].get(DB_SERVICE_NAME) else {
             prop_assert!(latest.is_empty());
             return Ok(());
         };
@@ -189,28 +192,28 @@ proptest! {
     }
 
     #[test]
-    fn clocks_decide_nothing(events in vec(event(), 0..60)) {
-        let [right, wrong] = [false, true].map(|has_clocks| Cluster::after(&events, has_clocks));
+    fn clocks_decide_nothing(events in vec(arbitrary_event(), 0..60)) {
+        let [right, wrong] = [false, true].map(|has_clocks| Cluster::after_events(&events, has_clocks));
         for (right, wrong) in right.tables.iter().zip(&wrong.tables) {
-            prop_assert_eq!(right.host_of(DB), wrong.host_of(DB));
-            prop_assert_eq!(right.get(DB).map(Home::conflicting_hosts), wrong.get(DB).map(Home::conflicting_hosts));
+            prop_assert_eq!(right.host_of(DB_SERVICE_NAME), wrong.host_of(DB_SERVICE_NAME));
+            prop_assert_eq!(right.get(DB_SERVICE_NAME).map(Home::conflicting_hosts), wrong.get(DB_SERVICE_NAME).map(Home::conflicting_hosts));
         }
     }
 
     #[test]
-    fn different_decisions_in_a_partition_are_reported(before in vec(event(), 0..30), moves in vec(0..3_usize, 1..4)) {
-        let mut cluster = Cluster::after(&before, true);
+    fn different_decisions_in_a_partition_are_reported(before in vec(arbitrary_event(), 0..30), moves in vec(0..3_usize, 1..4)) {
+        let mut cluster = Cluster::after_events(&before, true);
         cluster.sides = [0; HOSTS.len()];
         cluster.decide(0, 3, HomeReason::Command);
-        cluster.compare_with_all(0);
+        cluster.sync_with_reachable(0);
         cluster.decide(0, 3, HomeReason::Command);
-        cluster.compare_with_all(0);
+        cluster.sync_with_reachable(0);
         for home in &moves {
             cluster.decide(0, *home, HomeReason::Move);
         }
         cluster.decide(4, 4, HomeReason::Restore);
-        cluster.compare_with_all(0);
-        let home = cluster.tables[0].get(DB).unwrap();
+        cluster.sync_with_reachable(0);
+        let home = cluster.tables[0].get(DB_SERVICE_NAME).unwrap();
         let named = BTreeSet::from_iter(home.conflicting_hosts().into_iter().chain(home.host()));
         prop_assert_eq!(named, BTreeSet::from([HOSTS[*moves.last().unwrap()], "e"]));
     }

@@ -125,7 +125,7 @@ fn table_of_a_peer_is_ordered_and_cleaned() {
         "shop/empty": [],
     });
     let homes: Homes = serde_json::from_value(table).unwrap();
-    assert_eq!(Vec::from_iter(homes.hosts()), [(DB, "b")]);
+    assert_eq!(Vec::from_iter(homes.service_host_pairs()), [(DB, "b")]);
 }
 
 #[test]

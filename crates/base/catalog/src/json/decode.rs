@@ -145,8 +145,8 @@ fn timestamp_field(
 fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
     let map = expect_object("Service", value)?;
     let mut ports = port_list_field(map, "Ports", PortAccess::Public)?;
-    let traits = ports.as_mut().and_then(Tags::take_from);
-    let traits = traits.unwrap_or_else(|| tags_from_field(map));
+    let tags = ports.as_mut().and_then(Tags::take_from_ports);
+    let tags = tags.unwrap_or_else(|| tags_from_field(map));
     if let Some(private) = port_list_field(map, "PrivatePorts", PortAccess::Local)? {
         ports.get_or_insert_default().extend(private);
     }
@@ -162,7 +162,7 @@ fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
         status: Status::from_wire(integer_field(map, "Status")?),
         weight: weight_field(map),
         locality: locality_field(map),
-        traits,
+        tags,
     };
     service.validate()?;
     Ok(service)

@@ -90,8 +90,8 @@ impl Serialize for RecordJson<'_> {
                 false => ports.push(port),
             }
         }
-        let traits = service.tags_entry().filter(|_| reader == Audience::Peer);
-        ports.extend(traits.as_ref().map(Cow::Borrowed));
+        let tags_entry = service.tags_entry().filter(|_| reader == Audience::Peer);
+        ports.extend(tags_entry.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
         fields.serialize_entry("ID", &service.id)?;
         fields.serialize_entry("Name", &service.name)?;
@@ -108,8 +108,8 @@ impl Serialize for RecordJson<'_> {
         if let Some(locality) = service.locality {
             fields.serialize_entry("Locality", locality.as_str())?;
         }
-        if traits.is_none() && !service.traits.0.is_empty() {
-            fields.serialize_entry("Traits", &service.traits.0)?;
+        if tags_entry.is_none() && !service.tags.0.is_empty() {
+            fields.serialize_entry("Traits", &service.tags.0)?;
         }
         if !private.is_empty() {
             fields.serialize_entry("PrivatePorts", &private)?;
@@ -139,7 +139,7 @@ struct ServerJson<'a> {
 fn state_json(snapshot: &Snapshot, reader: Audience) -> StateJson<'_> {
     let include_derived = reader == Audience::Client;
     let hosts = snapshot.hosts.values();
-    let hosts = hosts.filter(|host| include_derived || host.origin_records().next().is_some());
+    let hosts = hosts.filter(|host| include_derived || host.records_as_written().next().is_some());
     let servers = hosts.map(|host| {
         let entries = host.entries.iter();
         let records = entries.filter_map(|(id, entry)| {
@@ -218,7 +218,7 @@ pub fn encode_push_pull_state(snapshot: &Snapshot) -> String {
 /// Encodes the instances grouped by service name as compact JSON, without an enclosing object: one
 /// message of `/api/watch`.
 pub fn encode_services_by_name(snapshot: &Snapshot) -> String {
-    to_compact_json(&snapshot.by_name())
+    to_compact_json(&snapshot.instances_by_service_name())
 }
 
 /// Encodes the instances by service name, and the cluster's members, as indented JSON for
@@ -234,7 +234,7 @@ pub fn encode_services(snapshot: &Snapshot) -> String {
         (&**name, member)
     });
     to_indented_json(&ServicesJson {
-        services: snapshot.by_name(),
+        services: snapshot.instances_by_service_name(),
         cluster_members: members.collect(),
         cluster_name: &snapshot.cluster_name,
     })

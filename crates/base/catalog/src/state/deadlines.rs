@@ -51,7 +51,7 @@ impl Deadlines {
     }
 
     /// Returns the earliest deadline.
-    pub(super) fn first(&self) -> Option<Instant> {
+    pub(super) fn earliest(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }
 
@@ -66,7 +66,7 @@ impl Deadlines {
 #[cfg(test)]
 impl Deadlines {
     /// Returns the host and ID of each record that has a deadline.
-    pub(super) fn records(&self) -> Vec<(Arc<str>, Arc<str>)> {
+    pub(super) fn records_with_deadline(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let keys = self.by_key.keys().cloned();
         keys.filter_map(|(host, id)| Some((host, id?))).collect()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{CatalogState, FUTURE_TIMESTAMP_MAX, Now};
+use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, Now};
 use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
 
 impl CatalogState {
@@ -10,7 +10,7 @@ impl CatalogState {
     /// if the host is a member, if a later entry is known, or if its times are impossible.
     pub fn merge_departed(&mut self, mut host: DepartedHost, now: Now) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
-        let is_impossible = latest > now.wall.plus(FUTURE_TIMESTAMP_MAX);
+        let is_impossible = latest > now.wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let is_member = self.view.members.contains_key(&*host.name);
         if is_member || is_impossible || is_expired(&host, now.wall) {
             return;

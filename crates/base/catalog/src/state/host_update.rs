@@ -19,7 +19,7 @@ pub(super) struct HostUpdate<'a> {
     /// Membership state of the host before this update.
     pub(super) before: HostMembership,
     /// Current membership state of the host.
-    pub(super) presence: HostMembership,
+    pub(super) membership: HostMembership,
     pub(super) digest: &'a mut Arc<Digest>,
     pub(super) deadlines: &'a mut Deadlines,
     pub(super) claims: &'a mut ClaimIndex,
@@ -43,8 +43,10 @@ impl HostUpdate<'_> {
         };
         let updated = record.updated;
         let hides_ports = self.host.hides_ports_of(&record);
-        let new = RecordEntry::new(record, self.presence, validity, hides_ports, old.as_ref());
-        let deadline = new.lifetime(self.presence).map(|span| received + span);
+        let new = RecordEntry::new(record, self.membership, validity, hides_ports, old.as_ref());
+        let deadline = new
+            .time_to_deadline(self.membership)
+            .map(|span| received + span);
         self.deadlines.set(&self.host.name, Some(&id), deadline);
         self.host.last_updated = self.host.last_updated.max(updated);
         if let Some(old) = &old {
@@ -65,11 +67,11 @@ impl HostUpdate<'_> {
     /// Stores an entry, records the change for readers, and updates the digests and indexes.
     pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
         let visible = old.map(RecordEntry::visible_record);
-        if visible.is_none_or(|visible| visible.differs_materially(new.visible_record())) {
+        if visible.is_none_or(|visible| visible.differs_ignoring_timestamp(new.visible_record())) {
             self.changed
                 .push((new.visible_record().clone(), visible.cloned()));
         }
-        self.update_summaries(&new.record, old, Some(&new));
+        self.update_counts_and_indexes(&new.record, old, Some(&new));
         if old.is_none_or(|old| !old.shares_allocation(&new)) {
             RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
             self.host.entries.insert_mut(id.clone(), new);
@@ -91,7 +93,7 @@ impl HostUpdate<'_> {
             let tombstone = Arc::new(with_status(record, Status::Tombstone));
             self.changed.push((tombstone, Some(record.clone())));
         }
-        self.update_summaries(&old.record, Some(&old), None);
+        self.update_counts_and_indexes(&old.record, Some(&old), None);
         self.deadlines.set(&self.host.name, Some(id), None);
         self.remove_tombstone(&old);
         RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
@@ -100,13 +102,13 @@ impl HostUpdate<'_> {
 
     /// Recomputes the newest timestamp from the remaining records. Visits all of them.
     pub(super) fn recompute_last_updated(&mut self) {
-        let stamps = self.host.entries.values().map(|entry| entry.record.updated);
-        self.host.last_updated = stamps.max().unwrap_or(Timestamp::EPOCH);
+        let timestamps = self.host.entries.values().map(|entry| entry.record.updated);
+        self.host.last_updated = timestamps.max().unwrap_or(Timestamp::EPOCH);
     }
 
     /// Updates the host's instance and port counts, both digests and the index of claims for one
     /// record.
-    fn update_summaries(
+    fn update_counts_and_indexes(
         &mut self,
         record: &Service,
         old: Option<&RecordEntry>,
@@ -123,7 +125,7 @@ impl HostUpdate<'_> {
             self.host.digest.replace(identity, was, is);
         }
         let before = old.map_or(0, |old| old.digest_hash(identity, self.before));
-        let now = new.map_or(0, |new| new.digest_hash(identity, self.presence));
+        let now = new.map_or(0, |new| new.digest_hash(identity, self.membership));
         if before != now {
             Arc::make_mut(self.digest).replace(identity, before, now);
         }

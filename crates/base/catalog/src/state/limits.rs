@@ -18,18 +18,18 @@ impl CatalogState {
             let Some(host) = self.view.hosts.get(&name) else {
                 continue;
             };
-            let presence = self.host_membership(&name);
+            let membership = self.host_membership(&name);
             // Hosts that are down are skipped below, so the same ports stay hidden when they
             // return. This host's own records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
-            if presence == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
+            if membership == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
                 self.hosts_at_limit
                     .extend(host.is_at_limit().then_some(name));
                 continue;
             }
             changes.extend(
-                self.update_host(&name, (presence, presence), now.wall, |update| {
+                self.update_host(&name, (membership, membership), now.wall, |update| {
                     if has_surplus {
                         update.drop_surplus_instances();
                     }
@@ -66,10 +66,12 @@ impl HostRecords {
     /// Whether the host is at its instance limit and this record would be the first to be dropped.
     pub(super) fn lacks_capacity_for(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
-        self.load.is_full() && !record.is_tombstone() && self.last_live_id().is_some_and(is_beyond)
+        self.load.is_full()
+            && !record.is_tombstone()
+            && self.highest_live_id().is_some_and(is_beyond)
     }
 
-    fn last_live_id(&self) -> Option<&Arc<str>> {
+    fn highest_live_id(&self) -> Option<&Arc<str>> {
         let mut entries = self.entries.iter().rev();
         let (id, _) = entries.find(|(_, entry)| entry.live_record().is_some())?;
         Some(id)
@@ -99,7 +101,7 @@ impl HostRecords {
 impl HostUpdate<'_> {
     fn drop_surplus_instances(&mut self) {
         while self.host.load.instances > HOST_INSTANCES_MAX
-            && let Some(id) = self.host.last_live_id().cloned()
+            && let Some(id) = self.host.highest_live_id().cloned()
         {
             self.forget(&id);
         }

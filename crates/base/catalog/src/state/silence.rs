@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use super::{CatalogState, Now};
-use crate::{SILENCE_GRACE, Service, SilenceStage, SilentHost, Status};
+use crate::{SILENT_HOST_GRACE_PERIOD, Service, SilenceStage, SilentHost, Status};
 
 impl CatalogState {
     /// Starts the grace period of a member that has stopped responding at `address`; see
@@ -41,7 +41,7 @@ impl CatalogState {
     /// Advances the grace period of hosts that were just declared dead: confirms a death that was
     /// not refuted in time, and drops hosts whose grace period has ended.
     pub(super) fn advance_silent_hosts(&mut self, now: Now) {
-        self.unmark_silent_hosts(|host| host.since + SILENCE_GRACE <= now.monotonic);
+        self.unmark_silent_hosts(|host| host.since + SILENT_HOST_GRACE_PERIOD <= now.monotonic);
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
         for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
             Arc::make_mut(host).stage = SilenceStage::Confirmed;
@@ -61,7 +61,8 @@ impl CatalogState {
     pub(super) fn remove_changed_silent_instance(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;
-            instances.retain(|known| known.id != record.id || !known.differs_materially(record));
+            instances
+                .retain(|known| known.id != record.id || !known.differs_ignoring_timestamp(record));
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     error::EngineError,
     response::Response,
     transport::RequestBody,
-    types::{ExecCommand, IdOnly},
+    types::{ExecCommand, IdResponse},
 };
 
 /// Maximum size of a response body, in bytes. It is large because the response to creating a volume
@@ -29,8 +29,8 @@ impl DockerClient {
         settings: Value,
     ) -> Result<String, EngineError> {
         let path = format!("/containers/create?name={}", percent_encoded(name));
-        let answer = self.post(&path, RequestBody::Json(settings)).await?;
-        Ok(serde_json::from_slice::<IdOnly>(&answer)?.id)
+        let response = self.post(&path, RequestBody::Json(settings)).await?;
+        Ok(serde_json::from_slice::<IdResponse>(&response)?.id)
     }
 
     /// Connects a container to an additional network.
@@ -90,13 +90,13 @@ impl DockerClient {
     /// Runs a command in a container, and waits for it to exit. Its output and exit code are
     /// discarded.
     pub async fn exec(&self, id: &str, exec: &ExecCommand) -> Result<(), EngineError> {
-        let answer = self
+        let response = self
             .post(
                 &container_path(id, "/exec"),
                 RequestBody::Json(exec.to_request_body()),
             )
             .await?;
-        let created: IdOnly = serde_json::from_slice(&answer)?;
+        let created: IdResponse = serde_json::from_slice(&response)?;
         let path = format!("/exec/{}/start", percent_encoded(&created.id));
         let attached = RequestBody::Json(json!({ "Detach": false }));
         let mut output = self.send(Method::POST, &path, attached).await?;

@@ -19,7 +19,7 @@ pub(super) type Labels = BTreeMap<String, Option<String>>;
 
 /// A JSON response of which only the ID field is read.
 #[derive(Deserialize)]
-pub(crate) struct IdOnly {
+pub(crate) struct IdResponse {
     #[serde(rename = "Id")]
     pub(crate) id: String,
 }
@@ -39,7 +39,7 @@ pub struct Container {
     command: Option<String>,
     /// Creation time, in Unix seconds.
     pub created: Option<i64>,
-    #[serde(default, deserialize_with = "visible_labels")]
+    #[serde(default, deserialize_with = "deserialize_trimmed_labels")]
     labels: Option<Labels>,
     ports: Option<Vec<PublishedPort>>,
     state: Option<ContainerState>,
@@ -55,7 +55,9 @@ pub struct Container {
 }
 
 /// Reads labels without the invisible characters around their names and values.
-fn visible_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Labels>, D::Error> {
+fn deserialize_trimmed_labels<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Labels>, D::Error> {
     let visible = |text: String| match text.trim_matches(is_invisible) {
         trimmed if trimmed.len() < text.len() => trimmed.to_owned(),
         _ => text,
@@ -137,12 +139,12 @@ impl Container {
     /// container represents the pod's service and does not count as infra.
     fn is_pod_infra_container(&self) -> bool {
         let has_pause = self.image().is_empty() || self.image().contains("pause:");
-        has_pause && self.command.as_deref() == Some("") && !self.has_port_labels()
+        has_pause && self.command.as_deref() == Some("") && !self.has_service_port_labels()
     }
 
     /// Whether Docker lists the container's image by its ID instead of its name, as happens once
     /// the tag has moved to another image.
-    pub fn has_image_id(&self) -> bool {
+    pub fn is_image_listed_by_id(&self) -> bool {
         let image = self.image();
         let id = image.strip_prefix("sha256:").unwrap_or(image);
         id.len() >= SHORT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -197,13 +199,13 @@ impl Container {
     }
 
     /// Whether the container has any `ServicePort_` label.
-    pub fn has_port_labels(&self) -> bool {
+    pub fn has_service_port_labels(&self) -> bool {
         let mut labels = self.labels();
         labels.any(|(label, _)| label.starts_with(SERVICE_PORT_LABEL_PREFIX))
     }
 
     /// The value of the `ServicePort_` label for a port in the container.
-    pub fn port_label(&self, port: u16) -> Option<&str> {
+    pub fn service_port_label(&self, port: u16) -> Option<&str> {
         self.label(&format!("{SERVICE_PORT_LABEL_PREFIX}{port}"))
     }
 
@@ -299,7 +301,7 @@ impl Container {
 
     /// Returns a copy whose wildcard bindings cover both IP families. For daemons that list such a
     /// port as `0.0.0.0` only, but serve both families on it.
-    pub fn bound_to_both_families(&self) -> Self {
+    pub fn with_dual_stack_bindings(&self) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
             let ip = port.ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
@@ -312,7 +314,7 @@ impl Container {
 
     /// The full ID of the container whose network namespace this one shares
     /// (`--network container:ID`), if any.
-    pub fn network_owner(&self) -> Option<&str> {
+    pub fn network_namespace_owner(&self) -> Option<&str> {
         let mode = self.host_config.as_ref()?.network_mode.as_deref()?;
         mode.strip_prefix("container:")
     }
@@ -321,7 +323,8 @@ impl Container {
     /// the owner's networks, and the owner's ports for which this container has a `ServicePort_`
     /// label. The remaining ports belong to other containers.
     pub fn in_network_of(&self, owner: &Self) -> Self {
-        let is_named = |port: &&PublishedPort| self.port_label(port.private()).is_some();
+        let is_named =
+            |port: &&PublishedPort| self.service_port_label(port.container_port()).is_some();
         Self {
             ports: Some(owner.ports().iter().filter(is_named).cloned().collect()),
             network_settings: owner.network_settings.clone(),
@@ -386,7 +389,7 @@ impl Container {
     pub fn with_unpublished_ports(&self, ports: &[u16]) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
-            if ports.contains(&port.private()) {
+            if ports.contains(&port.container_port()) {
                 (port.ip, port.public) = (None, None);
             }
         }
@@ -495,12 +498,12 @@ impl PublishedPort {
     }
 
     /// The port on the host; `None` when it is not published.
-    pub fn public(&self) -> Option<u16> {
+    pub fn host_port(&self) -> Option<u16> {
         self.public.filter(|port| *port != 0)
     }
 
     /// The port inside the container.
-    pub fn private(&self) -> u16 {
+    pub fn container_port(&self) -> u16 {
         self.private.unwrap_or_default()
     }
 

@@ -21,23 +21,23 @@ const DEFAULT_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(30);
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerInspect {
     name: Option<String>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub id: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub created: String,
     /// ID of the container's image.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub image: String,
     /// Number of restarts by the Docker daemon.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub restart_count: u64,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub state: State,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub config: Config,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub network_settings: NetworkSettings,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) host_config: HostConfig,
     pub(super) resolv_conf_path: Option<String>,
     #[serde(default)]
@@ -47,18 +47,18 @@ pub struct ContainerInspect {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct State {
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub status: ContainerState,
     /// Whether the container is running. Also true while it is paused or restarting.
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub running: bool,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub exit_code: i64,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub started_at: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub finished_at: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub health: Health,
     /// PID of the main process, in the daemon's PID namespace.
     pub pid: Option<u32>,
@@ -69,7 +69,7 @@ pub struct State {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Health {
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub status: HealthState,
     log: Option<Vec<HealthResult>>,
 }
@@ -86,16 +86,16 @@ pub struct Config {
     /// The image reference with which the container was created.
     pub image: Option<String>,
     /// The environment variables, as `NAME=value`. They may be secrets.
-    #[serde(default, deserialize_with = "texts")]
+    #[serde(default, deserialize_with = "deserialize_strings_lossy")]
     pub env: Vec<String>,
-    #[serde(default, deserialize_with = "texts")]
+    #[serde(default, deserialize_with = "deserialize_strings_lossy")]
     pub entrypoint: Vec<String>,
     labels: Option<Labels>,
     /// The stop signal, as a number or a name.
     pub(super) stop_signal: Option<Value>,
     /// The grace period after the stop signal, in seconds.
     pub stop_timeout: Option<i64>,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) exposed_ports: Map<String, Value>,
     #[serde(default)]
     healthcheck: Value,
@@ -104,7 +104,7 @@ pub struct Config {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct HostConfig {
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "null_as_default")]
     port_bindings: BTreeMap<String, Option<Vec<HostPort>>>,
     pub(super) publish_all_ports: Option<bool>,
     pub(super) network_mode: Option<String>,
@@ -193,7 +193,7 @@ impl HostConfig {
 }
 
 /// Deserializes `null` as the type's default value, like an absent key.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
@@ -201,7 +201,9 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 
 /// Deserializes a list of strings, and silently skips anything else. A deserialization error could
 /// quote a secret, such as an environment variable.
-fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+fn deserialize_strings_lossy<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<String>, D::Error> {
     let list = Value::deserialize(deserializer)?;
     let entries = list.as_array().into_iter().flatten();
     Ok(entries

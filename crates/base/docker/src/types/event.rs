@@ -129,7 +129,7 @@ fn event_action(event: RawEvent) -> EventAction {
     let actor = event.actor.unwrap_or_default();
     let id = actor.id.clone().or(event.id).unwrap_or_default();
     // Podman has the name of a volume only in the attributes.
-    let is_choice = actor
+    let is_placement_volume = actor
         .attribute("name")
         .unwrap_or(&id)
         .starts_with(PLACEMENT_VOLUME_PREFIX);
@@ -142,7 +142,7 @@ fn event_action(event: RawEvent) -> EventAction {
             return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
         }
         (Some("daemon"), "reload") => return EventAction::Reloaded,
-        (Some("volume"), _) if is_choice => return EventAction::PlacementChanged,
+        (Some("volume"), _) if is_placement_volume => return EventAction::PlacementChanged,
         (Some(kind), _) if kind != "container" => return EventAction::Other,
         (_, "create") => {
             let labels = actor.attributes.iter().flatten();

@@ -37,7 +37,7 @@ impl DaemonInfo {
 
     /// Returns the values that identify a daemon: `Name`, `DockerRootDir` and `ID`. The ID alone is
     /// not enough, as cloned machines share it.
-    pub fn identifying_values(self) -> Vec<String> {
+    pub fn into_identity_fields(self) -> Vec<String> {
         // Use the ID only for Docker, because Podman generates a new one for each response.
         let id = self.id.filter(|_| self.is_docker);
         let values = [self.name, self.docker_root_dir, id];

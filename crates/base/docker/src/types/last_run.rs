@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::event::{EngineEvent, EventAction};
 
 /// A container that exits sooner than this after its start is assumed to have done no work.
-const USEFUL_RUN_TIME_MIN: Duration = Duration::from_secs(1);
+const PRODUCTIVE_RUN_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// A container's last completed run. A field is `None` if its event was not seen: Docker only keeps
 /// the last 256 events, and each health check produces three.
@@ -82,7 +82,7 @@ impl LastRun {
         self.exit_code == Some(0)
             && self
                 .duration
-                .is_none_or(|duration| duration >= USEFUL_RUN_TIME_MIN)
+                .is_none_or(|duration| duration >= PRODUCTIVE_RUN_DURATION_MIN)
     }
 }
 

@@ -244,7 +244,7 @@ fn parses_podman_listing() {
     assert!(parsed.unreadable.is_empty(), "{parsed:?}");
     let container = &parsed.containers[0];
     let ports = container.ports().iter();
-    let ports: Vec<_> = ports.map(|port| (port.ip(), port.public())).collect();
+    let ports: Vec<_> = ports.map(|port| (port.ip(), port.host_port())).collect();
     assert_eq!(ports, [("", Some(18081)), ("127.0.0.1", Some(18080))]);
     assert_eq!(container.display_name(), "portx");
     assert_eq!(container.label("ServiceName"), Some("portx"));

@@ -5,7 +5,7 @@
     reason = "outside of test functions clippy does not see that this is a test"
 )]
 
-use gotemplate::{Functions, Object, Parameter, Record, Time, Value};
+use gotemplate::{Functions, Object, ParameterType, Record, Time, Value};
 use serde_json::Value as Json;
 
 /// A service record: fields in the order of the record, and the methods that templates use.
@@ -100,8 +100,8 @@ fn check_args(file: &Json) -> (Value, Functions<'static>) {
     let functions = Functions::new()
         .with("host", &[], |_| Ok("10.20.0.11".into()))
         .with("container", &[], move |_| Ok(hostname.clone()))
-        .with("tcp", &[Parameter::Int64], find("tcp"))
-        .with("udp", &[Parameter::Int64], find("udp"));
+        .with("tcp", &[ParameterType::Int64], find("tcp"))
+        .with("udp", &[ParameterType::Int64], find("udp"));
     (Value::object(Service::read(&file["service"])), functions)
 }
 
@@ -119,15 +119,18 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
     ];
     let type_name = "struct { Services map[string][]*main.Service; User string; Group string }";
     let now = Time::utc("2026-02-03T09:15:27.123456789Z".parse().unwrap());
-    let with_service = [Parameter::String, Parameter::Object("*main.Service")];
+    let with_service = [
+        ParameterType::String,
+        ParameterType::Object("*main.Service"),
+    ];
     let functions = Functions::new()
         .with("now", &[], move |_| Ok(now.into()))
         .with("bindIP", &[], |_| Ok("192.168.168.168".into()))
-        .with("getMode", &[Parameter::String], |arguments| {
+        .with("getMode", &[ParameterType::String], |arguments| {
             let is_web = arguments[0].as_str() == Some("web");
             Ok(if is_web { "http" } else { "tcp" }.into())
         })
-        .with("getPorts", &[Parameter::String], |arguments| {
+        .with("getPorts", &[ParameterType::String], |arguments| {
             let ports = match arguments[0].as_str().unwrap() {
                 "web" => vec![("10100", "32790".into()), ("9000", "32791".into())],
                 "Team/DB_main.1" => vec![("10200", "5432".into())],
@@ -149,7 +152,7 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
             let ip = service.ports_of(number).next().map(|port| &port["IP"]);
             Ok(text(ip.unwrap_or_else(|| &service.json["Hostname"])))
         })
-        .with("sanitizeName", &[Parameter::String], |arguments| {
+        .with("sanitizeName", &[ParameterType::String], |arguments| {
             let is_invalid = |char| !matches!(char, 'a'..='z' | '0'..='9' | '-');
             let name = arguments[0].as_str().unwrap();
             Ok(name.replace(is_invalid, "-").into())

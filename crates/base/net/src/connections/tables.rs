@@ -10,7 +10,7 @@ use std::{
 use super::{InstancePort, OpenConnection};
 use crate::{
     bind_address,
-    port_owner::{PROCESSES_MAX, process_ids, process_name, socket_inodes},
+    port_owner::{SCANNED_PROCESSES_MAX, process_ids, process_name, socket_inodes},
     socket_table::{
         STATE_CLOSE_WAIT, STATE_ESTABLISHED, STATE_FIN_WAIT_1, STATE_LISTEN, STATE_SYN_RECEIVED,
         SocketEntry,
@@ -47,10 +47,10 @@ struct ProcessScan {
 /// Returns, for each port, the filter that selects its connections; `None` if they are in no socket
 /// table that this process can read.
 pub(super) fn socket_filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
-    let survey = scan_processes();
+    let scan = scan_processes();
     ports
         .iter()
-        .map(|port| survey.filter_for_port(port))
+        .map(|port| scan.filter_for_port(port))
         .collect()
 }
 
@@ -66,7 +66,8 @@ impl ProcessScan {
         let accepts = |bound: &SocketAddr| {
             *bound == address || (bound.ip().is_unspecified() && bound.port() == address.port())
         };
-        let is_here = self.listeners.iter().any(accepts) && bind_address::is_present(address.ip());
+        let is_here =
+            self.listeners.iter().any(accepts) && bind_address::host_has_address(address.ip());
         is_here.then_some(SocketFilter::Accepted(address))
     }
 }
@@ -78,21 +79,21 @@ fn scan_processes() -> ProcessScan {
         .map(|socket| (socket.inode, socket.local))
         .collect();
     let own_network = network_namespace_id("self");
-    let mut survey = ProcessScan::default();
-    for process in process_ids().take(PROCESSES_MAX) {
+    let mut scan = ProcessScan::default();
+    for process in process_ids().take(SCANNED_PROCESSES_MAX) {
         let is_apart = network_namespace_id(&process.to_string())
             .is_some_and(|other| Some(other) != own_network);
         if is_apart && let Some(id) = container_of(process) {
-            let first = survey.containers.entry(id).or_insert(process);
+            let first = scan.containers.entry(id).or_insert(process);
             *first = older_process(*first, process);
         }
         // Check processes in other namespaces too: systemd may have passed them a host socket.
         if !PORT_RESERVING_PROCESSES.contains(&&*process_name(process)) {
             let owned = socket_inodes(process).filter_map(|inode| listening.remove(&inode));
-            survey.listeners.extend(owned);
+            scan.listeners.extend(owned);
         }
     }
-    survey
+    scan
 }
 
 /// Returns the PID of the process that started first, because a container's first process outlives

@@ -48,7 +48,7 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> String {
 }
 
 async fn get_with(url: &str, headers: HeaderMap) -> Result<Response, HttpError> {
-    let client = HttpClient::new(crate::test_tls::trusting_dialer());
+    let client = HttpClient::new(crate::test_tls::dialer_trusting_test_ca());
     client.get(url, headers, AMPLE).await
 }
 
@@ -109,7 +109,7 @@ async fn request_has_the_expected_head_and_body() {
     let (url, mut heads) = serve(&[ok("fine")]).await;
     let address = url.strip_prefix("http://").unwrap();
     let response = get(&format!("http://a:b@{address}/x?y=1#z")).await;
-    assert_eq!(response.unwrap().body_start, "fine");
+    assert_eq!(response.unwrap().body_preview, "fine");
     let head = heads.recv().await.unwrap();
     for line in [
         "get /x?y=1 http/1.1",
@@ -220,7 +220,10 @@ async fn silent_server_times_out() {
     let (request, mut stream) = start_request().await;
     tokio::time::pause();
     tokio::time::advance(AMPLE).await;
-    let HttpError::Timeout { late, .. } = request.await.unwrap().unwrap_err() else {
+    let HttpError::Timeout {
+        timed_out: late, ..
+    } = request.await.unwrap().unwrap_err()
+    else {
         panic!("another error than a timeout")
     };
     assert_eq!((late.doing, late.limit), ("waiting for the answer", AMPLE));
@@ -246,13 +249,13 @@ async fn large_and_endless_bodies_do_not_delay_the_status() {
     let (url, _heads) = serve(&[ok(&"x".repeat(8 * BODY_BYTES_MAX))]).await;
     let response = get(&url).await.unwrap();
     assert_eq!(response.status, 200);
-    assert_eq!(response.body_start.len(), BODY_START_BYTES_MAX);
+    assert_eq!(response.body_preview.len(), BODY_PREVIEW_BYTES_MAX);
 
     let (request, mut stream) = start_request().await;
     let endless = b"HTTP/1.1 200 OK\r\n\r\nand then";
     stream.write_all(endless).await.unwrap();
     let sent = std::time::Instant::now();
-    assert_eq!(request.await.unwrap().unwrap().body_start, "and then");
+    assert_eq!(request.await.unwrap().unwrap().body_preview, "and then");
     assert!(sent.elapsed() < AMPLE / 2);
     // The client closes the connection, not the server.
     stream.read_u8().await.unwrap_err();

@@ -21,7 +21,7 @@ pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
 #[cfg(not(target_os = "linux"))]
 pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
     let ip = destination.ip().to_canonical();
-    match super::source_towards(ip) == Some(ip) {
+    match super::source_address_for(ip) == Some(ip) {
         true => Ok(NextHop::Own),
         false => Ok(NextHop::Unknown),
     }

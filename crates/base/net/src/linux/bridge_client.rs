@@ -20,7 +20,7 @@ use crate::{
     half_open,
     linux::netlink::{
         self, AF_INET, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NetlinkError,
-        attributes::AttributeWriter, exchange_over, protocols::NETLINK_ROUTE,
+        attributes::AttributeWriter, exchange_on_socket, protocols::NETLINK_ROUTE,
     },
 };
 
@@ -37,7 +37,7 @@ const RTPROT_STATIC: u8 = 4;
 
 /// Network settings of the temporary test client that is attached to a Docker bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BridgeClient {
+pub struct BridgeTestClient {
     /// Index of the bridge.
     pub bridge: u32,
     /// An unused address in the bridge's subnet, for the test client. `prefix_bits` is the subnet's
@@ -48,7 +48,7 @@ pub struct BridgeClient {
     pub gateway: Ipv4Addr,
 }
 
-impl BridgeClient {
+impl BridgeTestClient {
     /// Returns those of `targets` that accept a connection from the client within `limit`. Blocks
     /// for that time.
     ///
@@ -80,7 +80,7 @@ impl BridgeClient {
         )]
         rustix::thread::unshare(UnshareFlags::NEWNET).map_err(io::Error::from)?;
         let create = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        exchange_over(
+        exchange_on_socket(
             &host,
             (RTM_NEWLINK, create),
             &self.veth_pair_request(),

@@ -145,7 +145,7 @@ impl fmt::Display for AgentReply {
 
 /// Listens on the agent's lock socket in `directory`.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
-    stand_in::listen_as(directory, SOCKET_NAME)
+    stand_in::listen_with_name(directory, SOCKET_NAME)
 }
 
 async fn receive<T>(peer: &mut UnixStream, parse: fn(&str) -> Option<T>) -> io::Result<T> {

@@ -60,7 +60,7 @@ pub fn exchange(
     content: &[u8],
     take: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
-    exchange_over(&connect(protocol)?, (kind, flags), content, take)
+    exchange_on_socket(&connect(protocol)?, (kind, flags), content, take)
 }
 
 /// Like [`exchange`], but over an existing socket, which stays in the network namespace in which it
@@ -68,7 +68,7 @@ pub fn exchange(
 ///
 /// # Errors
 /// As [`exchange`].
-pub fn exchange_over(
+pub fn exchange_on_socket(
     socket: &Socket,
     (kind, flags): (u16, u16),
     content: &[u8],

@@ -40,7 +40,7 @@ pub fn mark_rollout(project: &str) -> Option<UnixDatagram> {
 }
 
 /// Whether a deploy is changing the project's containers; see [`mark_rollout`].
-pub fn has_rollout(project: &str) -> bool {
+pub fn is_rollout_in_progress(project: &str) -> bool {
     let address = SocketAddr::from_abstract_name(lock_name("rollout", project));
     address
         .and_then(|address| UnixDatagram::unbound()?.connect_addr(&address))

@@ -79,7 +79,7 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
         let Some(interface) = interfaces.get_mut(&address.interface) else {
             continue;
         };
-        interface.has_network |= address.has_network();
+        interface.has_subnet |= address.has_subnet();
         if address.is_stable {
             interface.addresses.push(address.ip);
         }
@@ -101,7 +101,7 @@ pub(crate) fn next_hop_to(destination: SocketAddr) -> Result<NextHop, NetlinkErr
 }
 
 /// Returns the source address of the route to `destination`.
-pub(crate) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+pub(crate) fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
     let read = |route: &[u8]| {
         read_ip(AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).get_bytes(RTA_PREFSRC)?)
     };
@@ -127,13 +127,13 @@ fn route_to<T>(
     {
         attributes.put_bytes(RTA_OIF, &scoped.scope_id().to_ne_bytes());
     }
-    let mut way = None;
+    let mut parsed = None;
     let outcome = exchange(
         NETLINK_ROUTE,
         (RTM_GETROUTE, NLM_F_ACK),
         &request,
         |route| {
-            way = read(route);
+            parsed = read(route);
         },
     );
     match outcome {
@@ -142,7 +142,7 @@ fn route_to<T>(
         {
             Ok(None)
         }
-        outcome => outcome.map(|()| way),
+        outcome => outcome.map(|()| parsed),
     }
 }
 
@@ -171,7 +171,7 @@ struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
-    fn has_network(&self) -> bool {
+    fn has_subnet(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let (_, all_bits) = family_and_prefix_length(self.ip);
         self.prefix_bits < all_bits && !is_link_local
@@ -226,7 +226,7 @@ fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
         is_up: flags & IFF_UP != 0,
         is_loopback: flags & IFF_LOOPBACK != 0,
         addresses: Vec::new(),
-        has_network: false,
+        has_subnet: false,
     };
     Some((index, interface))
 }

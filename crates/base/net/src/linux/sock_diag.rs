@@ -51,10 +51,10 @@ const INODE_OFFSET: usize = 68;
 /// Attribute with the ID of a socket's cgroup. Available since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
 /// Size of the buffer for the kernel's response about one socket, which takes about 150 bytes.
-const DESCRIPTION_BYTES_MAX: usize = 1024;
+const DIAG_RESPONSE_BYTES_MAX: usize = 1024;
 /// Maximum number of listeners to close at one address. There can be several, because HAProxy opens
 /// one per thread group.
-const LISTENERS_MAX: usize = 64;
+const LISTENERS_PER_ADDRESS_MAX: usize = 64;
 
 /// Process name of the Docker daemon, which listens on published ports only to reserve them.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";
@@ -97,8 +97,8 @@ fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
 
 /// Closes all sockets that listen at exactly this address, whichever process owns them, so that
 /// another process can bind it. The owner's descriptors stay open but unusable.
-pub fn close_listener(address: SocketAddr) {
-    for _ in 0..LISTENERS_MAX {
+pub fn destroy_all_listeners(address: SocketAddr) {
+    for _ in 0..LISTENERS_PER_ADDRESS_MAX {
         if let Err(error) = destroy_listener(address) {
             // The normal way out of the loop: no listener is left.
             return debug!(%address, %error, "closed the listeners of a port");
@@ -114,7 +114,7 @@ pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
 
 /// Returns the cgroup v2 ID of the local socket whose own address is `from` and whose peer is `to`.
 /// Takes a few microseconds, and needs no privilege.
-pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
+pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     thread_local! {
         static CACHED_NETLINK_SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
     }
@@ -127,7 +127,7 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         Protocol::Tcp => (TCP_LISTEN.0, encode_socket_id(from, to)),
         Protocol::Udp => (UDP_UNCONNECTED.0, encode_socket_id(to, from)),
     };
-    let mut message = Vec::with_capacity(DESCRIPTION_BYTES_MAX);
+    let mut message = Vec::with_capacity(DIAG_RESPONSE_BYTES_MAX);
     write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
         bytes.extend(encode_request(family, (number, 0, u32::MAX), &identity));
     });
@@ -206,12 +206,12 @@ pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
 pub fn list_sockets(
     selection: SocketSelection,
     attributes: &[u8],
-    mut take: impl FnMut(&[u8]),
+    mut on_message: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
     let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
     for family in [AF_INET, AF_INET6] {
         let request = [&encode_request(family, selection, &[0; 48]), attributes].concat();
-        exchange(NETLINK_SOCK_DIAG, kind, &request, &mut take)?;
+        exchange(NETLINK_SOCK_DIAG, kind, &request, &mut on_message)?;
     }
     Ok(())
 }
@@ -221,7 +221,7 @@ pub fn list_sockets(
 pub fn query_connection(
     selection: SocketSelection,
     stream: &TcpStream,
-    take: impl FnMut(&[u8]),
+    on_message: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     let (family, mut identity) = encode_socket_id(stream.local_addr()?, stream.peer_addr()?);
     // If the socket is bound to an interface, the kernel finds it only if the request names that
@@ -231,7 +231,7 @@ pub fn query_connection(
     }
     let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_ACK);
     let request = encode_request(family, selection, &identity);
-    exchange(NETLINK_SOCK_DIAG, kind, &request, take).map_err(io::Error::other)
+    exchange(NETLINK_SOCK_DIAG, kind, &request, on_message).map_err(io::Error::other)
 }
 
 /// Closes a TCP socket of any process, in any state.
@@ -319,20 +319,20 @@ mod tests {
         let server = listener.local_addr().unwrap();
         let client = TcpStream::connect(server).unwrap();
         let from = client.local_addr().unwrap();
-        assert_eq!(control_group_of(Protocol::Tcp, from, server), own);
+        assert_eq!(socket_cgroup_id(Protocol::Tcp, from, server), own);
         let mapped = (Ipv4Addr::LOCALHOST.to_ipv6_mapped(), from.port()).into();
-        assert_eq!(control_group_of(Protocol::Tcp, mapped, server), own);
+        assert_eq!(socket_cgroup_id(Protocol::Tcp, mapped, server), own);
         // No other test uses this address.
         let absent = "127.77.0.4:9".parse().unwrap();
-        assert_eq!(control_group_of(Protocol::Tcp, absent, server), None);
-        assert_eq!(control_group_of(Protocol::Tcp, server, absent), None);
+        assert_eq!(socket_cgroup_id(Protocol::Tcp, absent, server), None);
+        assert_eq!(socket_cgroup_id(Protocol::Tcp, server, absent), None);
 
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         let from = client.local_addr().unwrap();
-        assert_eq!(control_group_of(Protocol::Udp, from, absent), own);
+        assert_eq!(socket_cgroup_id(Protocol::Udp, from, absent), own);
         client.connect(absent).unwrap();
-        assert_eq!(control_group_of(Protocol::Udp, from, absent), own);
-        assert_eq!(control_group_of(Protocol::Udp, absent, from), None);
+        assert_eq!(socket_cgroup_id(Protocol::Udp, from, absent), own);
+        assert_eq!(socket_cgroup_id(Protocol::Udp, absent, from), None);
     }
 
     #[ignore = "needs CAP_NET_ADMIN; tests/run runs it"]
@@ -342,7 +342,7 @@ mod tests {
         let listener = TcpListener::bind("127.77.0.3:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(TcpListener::bind(address).is_err());
-        close_listener(address);
+        destroy_all_listeners(address);
         TcpListener::bind(address).unwrap();
     }
 

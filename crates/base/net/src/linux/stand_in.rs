@@ -41,7 +41,7 @@ const CAN_CLOSE_TOKEN: &str = "can-close";
 pub const PARTNER_PREFIX: &str = "partner=";
 /// Maximum number of partners that a stand-in lists. A partner is another service that shares a
 /// host name with the stand-in's service.
-pub const PARTNERS_MAX: usize = 8;
+pub const PARTNER_SERVICES_MAX: usize = 8;
 /// Maximum length of a message, in bytes. It fits a hello with the longest service name and all
 /// ports. The list of partner services comes last in a hello, and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -136,7 +136,7 @@ impl Message {
                 partners: words
                     .clone()
                     .filter_map(parse_partner)
-                    .take(PARTNERS_MAX)
+                    .take(PARTNER_SERVICES_MAX)
                     .collect(),
                 ports: words.filter_map(parse_port).take(PORTS_MAX).collect(),
             },
@@ -184,10 +184,10 @@ impl fmt::Display for Message {
 
 /// Opens the proxy's socket, atomically replacing that of an earlier proxy.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
-    listen_as(directory, SOCKET_NAME)
+    listen_with_name(directory, SOCKET_NAME)
 }
 
-pub(super) fn listen_as(directory: &Path, name: &str) -> io::Result<UnixListener> {
+pub(super) fn listen_with_name(directory: &Path, name: &str) -> io::Result<UnixListener> {
     std::fs::create_dir_all(directory)?;
     let fresh = directory.join(name).with_extension("new");
     // Remove any leftover from a process that was killed before the rename below.

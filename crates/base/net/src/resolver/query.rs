@@ -62,14 +62,14 @@ pub(super) async fn query(
         .map(|server| (*server, String::new()))
         .collect();
     if settings.rotates {
-        let turn = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
-        servers.rotate_left(turn % settings.servers.len());
+        let rotation = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
+        servers.rotate_left(rotation % settings.servers.len());
     }
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(name.clone(), kind));
     let mut is_timeout = false;
-    let mut shortage = None;
+    let mut local_error = None;
     for round in 0..settings.attempts {
         let limit = match round {
             0 if settings.attempts > 1 => settings.timeout.min(FIRST_ROUND_TIMEOUT),
@@ -91,9 +91,9 @@ pub(super) async fn query(
                 },
                 Ok(Err(error)) => {
                     *failure = format!("{}: {error}", server.ip());
-                    shortage = Some(error)
+                    local_error = Some(error)
                         .filter(descriptors::is_resource_exhaustion)
-                        .or(shortage);
+                        .or(local_error);
                 }
                 Err(_) => is_timeout = true,
             }
@@ -112,7 +112,7 @@ pub(super) async fn query(
     Err(QueryError {
         reason: format!("name server {}", reasons.collect::<Vec<_>>().join(", ")),
         is_timeout,
-        local_error: shortage,
+        local_error,
     })
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ResolveError, ResolvedAddresses, Resolver};
-use crate::interfaces::source_towards;
+use crate::interfaces::source_address_for;
 
 /// Maximum number of concurrent lookups, and of queued results.
 const CONCURRENT_LOOKUPS_MAX: usize = 32;
@@ -133,12 +133,12 @@ impl NameTracker {
             let Some(tracked) = self.names.get_mut(&name) else {
                 continue;
             };
-            let has_route = |address| source_towards(address).is_some();
+            let has_route = |address| source_address_for(address).is_some();
             let (address, error) = match result {
                 Ok(addresses)
                     if tracked
                         .address
-                        .is_some_and(|current| family_query_failed(&addresses, current)) =>
+                        .is_some_and(|current| ip_family_lookup_failed(&addresses, current)) =>
                 {
                     let reason = "the name servers answer only for the other address family";
                     (tracked.address, Some(reason.to_owned()))
@@ -199,7 +199,7 @@ impl NameTracker {
 }
 
 /// Returns whether the query for the family of `address` has failed.
-fn family_query_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
+fn ip_family_lookup_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
     addresses.is_partial
         && addresses
             .ips

@@ -56,8 +56,8 @@ impl DraftFile {
     }
 
     /// Copies the owner and group from another file's metadata. Only root can change the owner.
-    pub fn copy_owner(&self, model: &Metadata) -> io::Result<()> {
-        fchown(&self.file, Some(model.uid()), Some(model.gid()))
+    pub fn copy_owner(&self, source: &Metadata) -> io::Result<()> {
+        fchown(&self.file, Some(source.uid()), Some(source.gid()))
     }
 
     /// Writes the content, and waits until it is on disk.

@@ -69,20 +69,20 @@ impl FileWatcher {
                 }
                 _ = self.ticks.tick() => {}
             }
-            let mut stamps = Vec::with_capacity(self.paths.len());
+            let mut fingerprints = Vec::with_capacity(self.paths.len());
             for path in &self.paths {
                 let metadata = tokio::fs::metadata(path).await;
-                stamps.push(metadata.ok().as_ref().map(FileFingerprint::from));
+                fingerprints.push(metadata.ok().as_ref().map(FileFingerprint::from));
             }
-            if self.seen.as_ref() != Some(&stamps) {
-                self.seen = Some(stamps);
+            if self.seen.as_ref() != Some(&fingerprints) {
+                self.seen = Some(fingerprints);
                 return is_reload;
             }
         }
     }
 
     /// Makes the next poll count as a change, for example after a failed read.
-    pub fn force_next_change(&mut self) {
+    pub fn mark_changed(&mut self) {
         self.seen = None;
     }
 }
@@ -105,7 +105,7 @@ mod tests {
         assert!(!watcher.changed().await);
         reload_tx.send_replace(1);
         assert!(watcher.changed().await);
-        watcher.force_next_change();
+        watcher.mark_changed();
         assert!(!watcher.changed().await);
         let next = tokio::time::timeout(quiet, watcher.changed());
         assert!(next.await.is_err());

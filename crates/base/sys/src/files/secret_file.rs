@@ -38,7 +38,7 @@ pub fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 pub async fn watch_and_reload(
     path: PathBuf,
     shutdown: CancellationToken,
-    mut take: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), Problem>,
+    mut on_change: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), Problem>,
 ) {
     let mut watcher = FileWatcher::new(&[&path]);
     let mut reporter = Reporter::default();
@@ -49,8 +49,8 @@ pub async fn watch_and_reload(
     {
         let text = read(&path).await;
         if text.is_err() {
-            watcher.force_next_change();
+            watcher.mark_changed();
         }
-        reporter.set(take(text).err());
+        reporter.set(on_change(text).err());
     }
 }

@@ -58,7 +58,7 @@ pub struct StateFile {
     /// How an outdated or corrupt copy of the file is treated.
     pub kind: RetentionPolicy,
     /// Describes what is lost if the agent starts without the file. Used in warnings.
-    pub loss_effect: &'static str,
+    pub consequence_if_lost: &'static str,
 }
 
 /// How an outdated or corrupt copy of a state file is treated.
@@ -96,7 +96,7 @@ impl StateFile {
         };
         let mut content = Zeroizing::new(Vec::new());
         file.take(self.bytes_max).read_to_end(&mut content)?;
-        let (found, known) = (version_of(&content), self.version);
+        let (found, known) = (format_version_of(&content), self.version);
         if found > known.into() {
             let later = NewerFormatError { found, known };
             return Err(io::Error::new(ErrorKind::InvalidData, later));
@@ -157,7 +157,7 @@ impl StateFile {
 
 /// Returns a file's format version, and parses nothing after it: in a newer format the rest may be
 /// anything, or may have been truncated by the read limit.
-fn version_of(content: &[u8]) -> u64 {
+fn format_version_of(content: &[u8]) -> u64 {
     struct VersionVisitor<'a>(&'a mut u64);
 
     impl<'de> Visitor<'de> for VersionVisitor<'_> {
@@ -237,7 +237,7 @@ impl StateDirectory {
     /// `is_required`; otherwise the agent runs without it. Blocks.
     pub fn open(path: &Path, is_required: bool) -> Self {
         let failure = fs::create_dir_all(path)
-            .and_then(|()| test_write(path, b""))
+            .and_then(|()| probe_writable(path, b""))
             .err();
         if let Some(error) = failure.as_ref().filter(|_| !is_required) {
             info!(
@@ -283,7 +283,7 @@ impl StateDirectory {
             Ok(later) => shared.set_aside_newer_file(file, &later),
             Err(error) => {
                 let path = shared.path.join(file.name);
-                warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss_effect);
+                warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.consequence_if_lost);
                 if file.kind == RetentionPolicy::Secret {
                     self.back_up_on_next_write(file, "unreadable");
                 }
@@ -314,12 +314,12 @@ impl StateDirectory {
 
     /// Tries to write all pending files. Returns whether that succeeded and the disk has space for
     /// another file. Blocks.
-    pub fn can_save(&self) -> bool {
+    pub fn flush_and_check_writable(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
         shared.flush(&mut pending);
         // Write some bytes, because creating an empty file can succeed on a full disk.
-        pending.contents.is_empty() && test_write(&shared.path, b"test").is_ok()
+        pending.contents.is_empty() && probe_writable(&shared.path, b"test").is_ok()
     }
 
     /// Replaces a file. Returns whether the content is on disk now. Blocks.
@@ -349,7 +349,7 @@ impl StateDirectory {
         let mut backoff = WRITE_RETRY_BACKOFF;
         while let Some(shared) = self.0.clone() {
             shared.failed.notified().await;
-            sleep_until(backoff.next_deadline()).await;
+            sleep_until(backoff.start_next_delay()).await;
             run_blocking_work(move || shared.flush(&mut lock(&shared.pending))).await;
         }
     }
@@ -378,7 +378,7 @@ impl StateDirectoryInner {
         let (path, kept) = (path.display(), kept.display());
         let problem = Problem::warning("state", format!("this agent has started without {path}"))
             .about(&path)
-            .because(format!("{later}; {}", file.loss_effect))
+            .because(format!("{later}; {}", file.consequence_if_lost))
             .fix(format!(
                 "to use it, stop the agent, rename {kept} to {path} and start the newer \
                  version; to continue without it, restart the agent"
@@ -394,7 +394,7 @@ impl StateDirectoryInner {
     fn flush(&self, pending: &mut PendingWrites) {
         let mut failure = None;
         if pending.contents.is_empty() {
-            failure = test_write(&self.path, b"").err();
+            failure = probe_writable(&self.path, b"").err();
         }
         pending.contents.retain(|file, content| {
             let backup = pending.backups.get(file).map(String::as_str);
@@ -412,7 +412,8 @@ impl StateDirectoryInner {
         let problem = failure.map(|error| {
             self.failed.notify_one();
             let losses = pending.contents.keys();
-            let losses = losses.map(|file| format!("; after a restart, {}", file.loss_effect));
+            let losses =
+                losses.map(|file| format!("; after a restart, {}", file.consequence_if_lost));
             let cause = format!("{error}{}", losses.collect::<String>());
             unwritable_problem(&self.path, error.kind()).because(cause)
         });
@@ -422,7 +423,7 @@ impl StateDirectoryInner {
 
 /// Tests whether the directory is writable, by writing `content` to a temporary file and removing
 /// it.
-fn test_write(directory: &Path, content: &[u8]) -> io::Result<()> {
+fn probe_writable(directory: &Path, content: &[u8]) -> io::Result<()> {
     let probe = directory.join(WRITE_TEST_FILE_NAME);
     let written = fs::write(&probe, content);
     let removed = fs::remove_file(&probe);
@@ -437,7 +438,7 @@ fn unwritable_problem(directory: &Path, kind: ErrorKind) -> Problem {
     match kind {
         ErrorKind::NotFound | ErrorKind::PermissionDenied => problem
             .fix("create the directory, owned by the agent's user")
-            .run(format!("sudo install -d -m 700 -o {user} {path}")),
+            .with_command(format!("sudo install -d -m 700 -o {user} {path}")),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => problem.fix("free space on its disk"),
         _ => problem.fix(
             "mount a writable disk at that path, or set SIDECAR_STATE_DIR to another directory",
@@ -457,7 +458,7 @@ mod tests {
             version: 1,
             bytes_max: 100,
             kind,
-            loss_effect: "it is lost",
+            consequence_if_lost: "it is lost",
         }
     }
 
@@ -509,19 +510,19 @@ mod tests {
 
     #[test]
     fn directory_can_save_only_while_no_write_fails() {
-        assert!(!StateDirectory::default().can_save());
+        assert!(!StateDirectory::default().flush_and_check_writable());
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        assert!(directory.can_save());
+        assert!(directory.flush_and_check_writable());
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         let obstacle = path.path().join("file.new");
         fs::create_dir(&obstacle).unwrap();
         directory.save(file(RetentionPolicy::Plain), "one".into());
-        assert!(!directory.can_save());
+        assert!(!directory.flush_and_check_writable());
         fs::remove_dir(obstacle).unwrap();
-        assert!(directory.can_save());
+        assert!(directory.flush_and_check_writable());
         fs::remove_dir_all(&path).unwrap();
-        assert!(!directory.can_save());
+        assert!(!directory.flush_and_check_writable());
     }
 
     #[test]
@@ -551,7 +552,7 @@ mod tests {
             ("{\"version\":3}\n{\"version\":7}", 3),
             (r#"{"version":4,"longer than the bytes that are re"#, 4),
         ] {
-            assert_eq!(version_of(content.as_bytes()), version, "{content}");
+            assert_eq!(format_version_of(content.as_bytes()), version, "{content}");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Time without a failure after which the problem counts as resolved.
-const QUIET_PERIOD: Duration = Duration::from_secs(10);
+const RESOLVED_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks a streak of failures of one operation, so that only two lines are logged: the first
 /// failure, and the total when the streak ends. Successes do not end the streak, because some
@@ -22,11 +22,11 @@ impl RepeatedFailure {
         self.last.replace(now).is_none()
     }
 
-    /// Ends the streak if there was no failure for [`QUIET_PERIOD`], and returns its number of
+    /// Ends the streak if there was no failure for [`RESOLVED_AFTER`], and returns its number of
     /// failures.
     pub fn take_if_resolved(&mut self, now: Instant) -> Option<u64> {
         self.last
-            .take_if(|last| now.saturating_duration_since(*last) >= QUIET_PERIOD)?;
+            .take_if(|last| now.saturating_duration_since(*last) >= RESOLVED_AFTER)?;
         Some(std::mem::take(&mut self.count))
     }
 }
@@ -50,6 +50,6 @@ mod tests {
         assert_eq!(failure.take_if_resolved(end), None);
         assert!(failure.record_failure(end));
         assert!(!failure.record_failure(end));
-        assert!(failure.record_failure(end + QUIET_PERIOD));
+        assert!(failure.record_failure(end + RESOLVED_AFTER));
     }
 }

@@ -6,7 +6,7 @@ const ENGINE_MOUNTED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/re
 const CONTAINER_ID_DIGITS: usize = 64;
 
 /// Returns the ID of this process's container; `None` outside a Docker or Podman container.
-pub fn own_id() -> Option<String> {
+pub fn own_container_id() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     id_from_mountinfo(&mounts).map(str::to_owned)
 }

@@ -224,8 +224,9 @@ impl CommandOutput {
             match self.pipe.try_read(&mut buffer) {
                 Ok(0) => self.is_open = false,
                 Ok(count) => {
-                    let room = OUTPUT_BYTES_MAX - self.kept.len();
-                    self.kept.extend_from_slice(&buffer[..count.min(room)]);
+                    let capacity_left = OUTPUT_BYTES_MAX - self.kept.len();
+                    self.kept
+                        .extend_from_slice(&buffer[..count.min(capacity_left)]);
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

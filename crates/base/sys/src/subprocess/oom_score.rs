@@ -4,7 +4,7 @@
 use std::fs;
 
 /// Maximum number of processes to visit. A child that has just started has few descendants.
-const DESCENDANTS_MAX: usize = 64;
+const VISITED_PROCESSES_MAX: usize = 64;
 
 /// Resets the OOM score adjustment of a child that has just started, and of its descendants, so
 /// that they lose the agent's protection from the OOM killer.
@@ -17,7 +17,7 @@ pub(super) fn remove_oom_protection(child: u32) {
         return;
     }
     let mut pending = vec![child.to_string()];
-    for _ in 0..DESCENDANTS_MAX {
+    for _ in 0..VISITED_PROCESSES_MAX {
         let Some(pid) = pending.pop() else { return };
         // The process may already have exited.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");

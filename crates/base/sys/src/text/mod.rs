@@ -21,26 +21,26 @@ pub fn format_list(items: impl IntoIterator<Item: Display>) -> String {
 }
 
 /// Like [`format_list`], but lists up to `named_max` items.
-pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
-    let (named, others) = split_off_excess(items, named_max);
+pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, listed_max: usize) -> String {
+    let (named, others) = split_off_excess(items, listed_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
 
 /// Returns the first `named_max` items, followed by an item "and N more" if there are others.
 /// Unlike [`format_list_up_to`], it does not join them, which suits items that are whole sentences.
-pub fn truncate_list(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
-    let (mut named, others) = split_off_excess(items, named_max);
+pub fn truncate_list(items: impl IntoIterator<Item: Display>, listed_max: usize) -> Vec<String> {
+    let (mut named, others) = split_off_excess(items, listed_max);
     named.extend(others);
     named
 }
 
 fn split_off_excess(
     items: impl IntoIterator<Item: Display>,
-    named_max: usize,
+    listed_max: usize,
 ) -> (Vec<String>, Option<String>) {
     let mut items = items.into_iter().fuse();
-    let named = items.by_ref().take(named_max);
+    let named = items.by_ref().take(listed_max);
     let named = Vec::from_iter(named.map(|item| item.to_string()));
     let others = items.count();
     (named, (others > 0).then(|| format!("and {others} more")))

@@ -28,9 +28,9 @@ impl<'a> Vocabulary<'a> {
             return None;
         }
         let word = normalize(word);
-        let candidates = self.0.iter().filter(|(right, _)| is_typo(&word, right));
+        let candidates = self.0.iter().filter(|(correct, _)| is_typo(&word, correct));
         candidates
-            .min_by_key(|(right, _)| distance(&word, right))
+            .min_by_key(|(correct, _)| distance(&word, correct))
             .map(|(_, word)| *word)
     }
 }
@@ -103,21 +103,21 @@ pub fn normalize(word: &str) -> String {
 
 /// Whether `written` is a misspelling of `right`: at most one edit per five letters of `right`, and
 /// at most two.
-pub fn is_typo(written: &str, right: &str) -> bool {
-    let allowed = EDIT_DISTANCE_MAX.min(right.chars().count() / 5);
+pub fn is_typo(written: &str, correct: &str) -> bool {
+    let allowed = EDIT_DISTANCE_MAX.min(correct.chars().count() / 5);
     // Check the cheap lower bound first. Speed matters, because at startup the agent compares every
     // environment variable with all the names that it knows.
-    distance_lower_bound(written, right) <= allowed && distance(written, right) <= allowed
+    distance_lower_bound(written, correct) <= allowed && distance(written, correct) <= allowed
 }
 
 /// Lower bound of the edit distance: the number of letters that one word has and the other lacks.
 /// About 100 times faster than the exact distance.
-fn distance_lower_bound(written: &str, right: &str) -> usize {
+fn distance_lower_bound(written: &str, correct: &str) -> usize {
     let mut surplus = [0_i32; 256];
     written
         .bytes()
         .for_each(|byte| surplus[usize::from(byte)] += 1);
-    right
+    correct
         .bytes()
         .for_each(|byte| surplus[usize::from(byte)] -= 1);
     let more: i32 = surplus.iter().filter(|count| **count > 0).sum();

@@ -23,26 +23,26 @@ use std::{
 use catalog::{Protocol, ProxyMode, Service};
 use futures_util::future::{BoxFuture, OptionFuture};
 
-use routes::{Intake, PortKey, View};
+use routes::{InterceptionMode, PortKey, View};
 use tokio::time::{Instant, sleep_until};
 
-use self::syn_socket::{PORTS_MAX, SynSocket};
+use self::syn_socket::{SynSocket, WATCHED_PORTS_MAX};
 use proxy::{
     builtin::ListenState,
     calls::{
-        CallSample, CallSource, CounterReadContext, SourceCallCounts, UndetectableErrors, Unit,
+        CallSample, CallSource, CallUnit, CounterReadContext, SourceCallCounts, UndetectableErrors,
     },
     plane::{Counters, PlaneRunner},
 };
 use sys::lock;
 
-/// Minimum delay between two scans of the catalog. The delay is also at least `SCAN_DELAY_FACTOR`
+/// Minimum delay between two scans of the catalog. The delay is also at least `DELAY_TO_SCAN_TIME_RATIO`
 /// times the last scan's duration, so scans take at most 2% of the time.
-const SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
-const SCAN_DELAY_FACTOR: u32 = 50;
+const CATALOG_SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
+const DELAY_TO_SCAN_TIME_RATIO: u32 = 50;
 /// Maximum number of per-client counters kept between two reads of the counts. Beyond it,
 /// connections from further clients are counted as if they came from this host.
-const CLIENT_ENTRIES_MAX: usize = 4096;
+const PER_CLIENT_COUNTERS_MAX: usize = 4096;
 /// SYNs from one address within this time are attributed to the same container.
 const SAME_CLIENT_WINDOW: Duration = Duration::from_millis(100);
 
@@ -55,14 +55,14 @@ struct RefusedConnectionCounts {
     ports: BTreeMap<PortKey, ClosedPort>,
     /// Refused connections since the last read, keyed by service and client address. Each list is
     /// ordered oldest first.
-    refusals: BTreeMap<(String, Option<IpAddr>), Vec<SourceCallCounts>>,
+    refused_connections: BTreeMap<(String, Option<IpAddr>), Vec<SourceCallCounts>>,
     entries: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ClosedPort {
     service: String,
-    unit: Unit,
+    unit: CallUnit,
     /// Whether the raw socket watches this port for SYNs.
     is_observed: bool,
     /// The routes version in which this port first had no route. A data plane on an older version
@@ -77,12 +77,12 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
     planes
         .reports
         .set_counters("closed-ports", Some(closed.clone()));
-    let (mut requests, mut selected) = (None::<SynSocket>, Vec::new());
-    let mut pause_end = Instant::now();
+    let (mut syn_socket, mut selected) = (None::<SynSocket>, Vec::new());
+    let mut next_scan_at = Instant::now();
     planes.views_rx.mark_changed();
     loop {
         let change = async {
-            sleep_until(pause_end).await;
+            sleep_until(next_scan_at).await;
             planes.views_rx.changed().await
         };
         let request = tokio::select! {
@@ -91,7 +91,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
                 Ok(()) => None,
                 Err(_) => return,
             },
-            Some(request) = OptionFuture::from(requests.as_ref().map(SynSocket::next_syn)) => Some(request),
+            Some(request) = OptionFuture::from(syn_socket.as_ref().map(SynSocket::next_syn)) => Some(request),
         };
         match request {
             Some(Ok((client, port))) => {
@@ -108,25 +108,29 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
                 continue;
             }
             // Drop the failed raw socket; it is reopened below.
-            Some(Err(_)) => requests = None,
+            Some(Err(_)) => syn_socket = None,
             None => {}
         }
         let (began, view) = (Instant::now(), planes.views_rx.borrow_and_update().clone());
         let mut ports = closed_ports(&view, bind);
         let observed = ports.iter().filter(|(_, port)| port.is_observed);
         let numbers = Vec::from_iter(observed.map(|((_, number), _)| *number));
-        requests = match requests {
+        syn_socket = match syn_socket {
             _ if numbers.is_empty() => None,
-            Some(requests) if numbers == selected => Some(requests),
-            Some(requests) => requests.watch_ports(bind, &numbers).ok().map(|()| requests),
+            Some(syn_socket) if numbers == selected => Some(syn_socket),
+            Some(syn_socket) => syn_socket
+                .watch_ports(bind, &numbers)
+                .ok()
+                .map(|()| syn_socket),
             None => SynSocket::open(bind, &numbers).ok(),
         };
         selected = numbers;
         for port in ports.values_mut() {
-            port.is_observed &= requests.is_some();
+            port.is_observed &= syn_socket.is_some();
         }
         lock(&closed.0).replace_ports(ports);
-        pause_end = Instant::now() + SCAN_DELAY_MIN.max(began.elapsed() * SCAN_DELAY_FACTOR);
+        next_scan_at =
+            Instant::now() + CATALOG_SCAN_DELAY_MIN.max(began.elapsed() * DELAY_TO_SCAN_TIME_RATIO);
     }
 }
 
@@ -171,15 +175,15 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
         let is_diverted = placement.is_some_and(|placement| {
             matches!(
                 placement.preferred_interception(),
-                Some(Intake::Redirected) | None
+                Some(InterceptionMode::Redirected) | None
             )
         });
         let is_observed =
-            is_dedicated && key.0 == Protocol::Tcp && !is_diverted && observed < PORTS_MAX;
+            is_dedicated && key.0 == Protocol::Tcp && !is_diverted && observed < WATCHED_PORTS_MAX;
         observed += usize::from(is_observed);
         let unit = match (key.0, owner.mode()) {
-            (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => Unit::Requests,
-            _ => Unit::Connections,
+            (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => CallUnit::Requests,
+            _ => CallUnit::Connections,
         };
         let service = owner.name.clone();
         ports.insert(
@@ -218,9 +222,9 @@ impl RefusedConnectionCounts {
         let Some(port) = port.filter(|port| port.since_routes <= served_routes) else {
             return;
         };
-        let client = client.filter(|_| self.entries < CLIENT_ENTRIES_MAX);
+        let client = client.filter(|_| self.entries < PER_CLIENT_COUNTERS_MAX);
         let entries = self
-            .refusals
+            .refused_connections
             .entry((port.service.clone(), client))
             .or_default();
         let is_same_client = entries.last().is_some_and(|last| match last.source {
@@ -254,15 +258,17 @@ impl Counters for RefusedConnectionCounter {
         _: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         let counts = &mut *lock(&self.0);
-        let mut readout = CallSample::default();
+        let mut sample = CallSample::default();
         counts.entries = 0;
-        readout
-            .calls
-            .extend(std::mem::take(&mut counts.refusals).into_values().flatten());
+        sample.calls.extend(
+            std::mem::take(&mut counts.refused_connections)
+                .into_values()
+                .flatten(),
+        );
         let ports = counts.ports.values();
         let services =
             BTreeSet::from_iter(ports.map(|port| (&port.service, port.unit, port.is_observed)));
-        readout
+        sample
             .calls
             .extend(
                 services
@@ -278,7 +284,7 @@ impl Counters for RefusedConnectionCounter {
                         ..SourceCallCounts::default()
                     }),
             );
-        Box::pin(async { Ok(readout) })
+        Box::pin(async { Ok(sample) })
     }
 }
 
@@ -292,7 +298,7 @@ mod tests {
         for since_routes in [7, 9] {
             let port = ClosedPort {
                 service: "db".to_owned(),
-                unit: Unit::Connections,
+                unit: CallUnit::Connections,
                 is_observed: true,
                 since_routes,
             };
@@ -301,7 +307,7 @@ mod tests {
         for (port, served_routes) in [(5432, 6), (5432, 7), (5432, 8), (80, 9)] {
             counts.count_refused_connection(port, None, served_routes, SystemTime::UNIX_EPOCH);
         }
-        let calls = counts.refusals.values().flatten();
+        let calls = counts.refused_connections.values().flatten();
         let figures = calls.map(|calls| (&*calls.service, calls.source, calls.total, calls.errors));
         assert_eq!(Vec::from_iter(figures), [("db", CallSource::Host, 2, 2)]);
     }

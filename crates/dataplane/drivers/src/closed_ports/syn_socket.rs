@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 
 /// Maximum number of watched ports. The BPF socket filter needs two instructions per port, and
 /// older kernels limit a filter to 20 KiB.
-pub(super) const PORTS_MAX: usize = 256;
+pub(super) const WATCHED_PORTS_MAX: usize = 256;
 /// Number of bytes to read from each packet: enough for the longest IPv4 header and the fixed part
 /// of the TCP header.
 const HEADER_BYTES: usize = 80;
@@ -64,7 +64,7 @@ impl SynSocket {
         let mut packet = [0; HEADER_BYTES];
         loop {
             let (length, client): (_, SocketAddr) = self.socket.recv_from(&mut packet).await?;
-            if let Some(port) = requested_port(&packet[..length], client.ip()) {
+            if let Some(port) = syn_destination_port(&packet[..length], client.ip()) {
                 return Ok((client.ip(), port));
             }
         }
@@ -73,7 +73,7 @@ impl SynSocket {
 
 /// Returns the destination port of a SYN; `None` for any other packet, which may have arrived
 /// before the filter was attached.
-fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
+fn syn_destination_port(packet: &[u8], client: IpAddr) -> Option<u16> {
     // Raw sockets include the IP header only for IPv4.
     let segment = match client {
         IpAddr::V4(_) => packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,

@@ -19,14 +19,14 @@ use super::{
     names::{is_grpc, route_of_cluster},
     outcomes::CallOutcomes,
 };
-use proxy::calls::{CallSample, CounterDeltas, SourceCallCounts, UndetectableErrors, Unit};
+use proxy::calls::{CallSample, CallUnit, CounterDeltas, SourceCallCounts, UndetectableErrors};
 
 /// Regular expression for the names of the Envoy cluster statistics that [`Stats::take_calls`]
 /// reads.
 const STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
-pub(super) type LastStats = CounterDeltas<(String, Option<Duration>)>;
+pub(super) type StatDeltaTracker = CounterDeltas<(String, Option<Duration>)>;
 
 /// Response of `/stats?format=json`.
 #[derive(Debug, Deserialize)]
@@ -84,7 +84,7 @@ impl Stats {
     /// per-endpoint results, if Envoy's `/clusters` could be read.
     pub(super) fn take_calls(
         self,
-        last: &mut LastStats,
+        last: &mut StatDeltaTracker,
         outcomes: Option<CallOutcomes>,
         routes: &Routes,
     ) -> CallSample {
@@ -103,7 +103,7 @@ impl Stats {
                 gauges.push(((stat.name, None), stat.value));
             }
         }
-        limit_protocol_errors(&mut counters);
+        cap_protocol_error_counts(&mut counters);
         include_cancelled_grpc(&mut counters);
         let mut clusters = BTreeMap::<u16, [SourceCallCounts; 2]>::new();
         for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
@@ -114,13 +114,17 @@ impl Stats {
                 continue;
             };
             let (total, errors, open) = match (call_unit_of(route), stat) {
-                (Unit::Requests, "rq_completed") | (Unit::Connections, "cx_total") => (count, 0, 0),
-                (Unit::Requests, "rq_5xx" | "cx_protocol_error")
-                | (Unit::Connections, "cx_connect_fail") => (0, count, 0),
-                (Unit::Requests, "rq_active") | (Unit::Connections, "cx_active") => (0, 0, count),
+                (CallUnit::Requests, "rq_completed") | (CallUnit::Connections, "cx_total") => {
+                    (count, 0, 0)
+                }
+                (CallUnit::Requests, "rq_5xx" | "cx_protocol_error")
+                | (CallUnit::Connections, "cx_connect_fail") => (0, count, 0),
+                (CallUnit::Requests, "rq_active") | (CallUnit::Connections, "cx_active") => {
+                    (0, 0, count)
+                }
                 // These connections failed before Envoy tried any endpoint.
-                (Unit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
-                (Unit::Requests, "rq_time") => (0, 0, 0),
+                (CallUnit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
+                (CallUnit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
             };
             let calls = &mut clusters.entry(port).or_default()[usize::from(is_grpc(cluster))];
@@ -158,9 +162,11 @@ impl Stats {
                 service: route.service.clone(),
                 unit,
                 unseen: match unit {
-                    Unit::Connections => UndetectableErrors::ENVOY_ESTABLISHED_CONNECTION_ERRORS,
-                    Unit::Requests if has_outcomes => unseen,
-                    Unit::Requests => UndetectableErrors::ENVOY_WITHOUT_CLUSTER_STATS,
+                    CallUnit::Connections => {
+                        UndetectableErrors::ENVOY_ESTABLISHED_CONNECTION_ERRORS
+                    }
+                    CallUnit::Requests if has_outcomes => unseen,
+                    CallUnit::Requests => UndetectableErrors::ENVOY_WITHOUT_CLUSTER_STATS,
                 },
                 ..counts
             }));
@@ -172,7 +178,7 @@ impl Stats {
 /// Caps `cx_protocol_error` at the number of 2xx responses. It should count only responses whose
 /// body may have been cut off after successful headers, because other protocol errors already count
 /// as 5xx.
-fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     let mut limited = Vec::new();
     for (key, count) in &*counters {
         if let Some(prefix) = key.0.strip_suffix("cx_protocol_error") {
@@ -187,12 +193,13 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
 /// they would not be counted at all, and a hung service would seem to have no callers.
 fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
-    const STARTED_COUNTERS: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
+    const STARTED_CALL_COUNTERS: [&str; 3] =
+        ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
         if let Some((cluster, stat)) = split_stat_name(name)
             && is_grpc(cluster)
-            && STARTED_COUNTERS.contains(&stat)
+            && STARTED_CALL_COUNTERS.contains(&stat)
         {
             let key = (format!("cluster.{cluster}.upstream_rq_completed"), None);
             *begun.entry(key).or_default() += count;
@@ -204,10 +211,10 @@ fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u6
     }
 }
 
-fn call_unit_of(route: &Route) -> Unit {
+fn call_unit_of(route: &Route) -> CallUnit {
     match route.mode {
-        ProxyMode::Tcp => Unit::Connections,
-        ProxyMode::Http | ProxyMode::Ws => Unit::Requests,
+        ProxyMode::Tcp => CallUnit::Connections,
+        ProxyMode::Http | ProxyMode::Ws => CallUnit::Requests,
     }
 }
 
@@ -232,7 +239,7 @@ mod tests {
     use super::*;
 
     fn read(
-        last: &mut LastStats,
+        last: &mut StatDeltaTracker,
         counters: &[(&str, u64)],
         histograms: &Value,
     ) -> Vec<SourceCallCounts> {
@@ -247,7 +254,7 @@ mod tests {
 
     #[test]
     fn clusters_are_counted_by_the_mode_of_their_service() {
-        let mut last = LastStats::default();
+        let mut last = StatDeltaTracker::default();
         // The histograms of an Envoy without buckets.
         let summary = json!({"supported_quantiles": [50], "computed_quantiles": []});
         let earlier = [("acme/web_1.2_80.upstream_rq_completed", 100)];
@@ -272,9 +279,9 @@ mod tests {
             .iter()
             .map(|calls| (calls.unit, calls.total, calls.errors, calls.open));
         let expected = [
-            (Unit::Requests, 10, 3, 0),
-            (Unit::Requests, 5, 0, 1),
-            (Unit::Connections, 10, 4, 4),
+            (CallUnit::Requests, 10, 3, 0),
+            (CallUnit::Requests, 5, 0, 1),
+            (CallUnit::Connections, 10, 4, 4),
         ];
         assert_eq!(Vec::from_iter(figures), expected);
         assert_eq!(calls[0].service, "acme/web:1.2");
@@ -282,7 +289,7 @@ mod tests {
 
     #[test]
     fn grpc_calls_without_a_response_are_calls() {
-        let mut last = LastStats::default();
+        let mut last = StatDeltaTracker::default();
         read(&mut last, &[], &json!({}));
         let hanging = [("acme/web_1.2_80_grpc.upstream_rq_total", 10)];
         assert_eq!(read(&mut last, &hanging, &json!({}))[0].total, 10);
@@ -295,7 +302,7 @@ mod tests {
 
     #[test]
     fn latency_is_the_increase_of_the_buckets() {
-        let mut last = LastStats::default();
+        let mut last = StatDeltaTracker::default();
         let histograms = |fast: u64, slow: u64| {
             let totals = json!([
                 {"lower_bound": 0, "width": 0, "count": fast},

@@ -46,12 +46,12 @@ use super::{messages::*, names::grpc_cluster_of, service_settings::ServiceSettin
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// TCP keepalive: idle time before the first probe, probe interval, and number of probes. An idle
 /// connection to a lost host closes within 22 s.
-const KEEPALIVE_SECS: (u32, u32, u32) = (10, 3, 4);
+const KEEPALIVE_IDLE_INTERVAL_PROBES: (u32, u32, u32) = (10, 3, 4);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
 /// for this long is also treated as lost.
 const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(25);
 /// Level and name of the socket option: Linux's `IPPROTO_TCP` and `TCP_USER_TIMEOUT`.
-const USER_TIMEOUT_SOCKOPT: (i64, i64) = (6, 18);
+const TCP_USER_TIMEOUT_SOCKOPT: (i64, i64) = (6, 18);
 
 pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSettings) -> Vec<u8> {
     let discovery = EdsClusterConfig {
@@ -74,7 +74,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
             healthy_panic_threshold: Some(Percent { value: 0.0 }),
         }),
         upstream_connection_options: Some(keepalive_options()),
-        upstream_bind_config: Some(user_timeout_config()),
+        upstream_bind_config: Some(tcp_user_timeout_config()),
         circuit_breakers: circuit_breakers(service_settings),
         outlier_detection: outlier_detection(service_settings),
         typed_extension_protocol_options: options
@@ -92,7 +92,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
 }
 
 fn keepalive_options() -> UpstreamConnectionOptions {
-    let (idle, interval, probes) = KEEPALIVE_SECS;
+    let (idle, interval, probes) = KEEPALIVE_IDLE_INTERVAL_PROBES;
     UpstreamConnectionOptions {
         tcp_keepalive: Some(TcpKeepalive {
             keepalive_probes: uint32_value(Some(probes)),
@@ -102,8 +102,8 @@ fn keepalive_options() -> UpstreamConnectionOptions {
     }
 }
 
-fn user_timeout_config() -> BindConfig {
-    let (level, name) = USER_TIMEOUT_SOCKOPT;
+fn tcp_user_timeout_config() -> BindConfig {
+    let (level, name) = TCP_USER_TIMEOUT_SOCKOPT;
     let option = SocketOption {
         level,
         name,
@@ -168,7 +168,7 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
 /// How Envoy load-balances to one endpoint: its weight, and whether it is draining or a failover
 /// target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EndpointShare {
+pub(super) struct EndpointLbSettings {
     pub(super) weight: u32,
     /// Whether the endpoint receives no new traffic and keeps its existing connections.
     pub(super) is_draining: bool,
@@ -178,12 +178,13 @@ pub(super) struct EndpointShare {
 
 pub(super) fn load_assignment(
     name: &str,
-    endpoints: &BTreeMap<SocketAddr, EndpointShare>,
+    endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
 ) -> Vec<u8> {
     // Omit weights if all are equal, as Go Sidecar does.
     let weights: HashSet<u32> = endpoints.values().map(|share| share.weight).collect();
-    let weight = |share: &EndpointShare| uint32_value((weights.len() > 1).then_some(share.weight));
-    let encode = |(at, share): (&SocketAddr, &EndpointShare)| {
+    let weight =
+        |share: &EndpointLbSettings| uint32_value((weights.len() > 1).then_some(share.weight));
+    let encode = |(at, share): (&SocketAddr, &EndpointLbSettings)| {
         let health = if share.is_draining {
             HealthStatus::Draining
         } else {
@@ -233,7 +234,7 @@ impl ListenerEncoding {
 }
 
 pub(super) fn listener(
-    form: ListenerEncoding,
+    encoding: ListenerEncoding,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -254,7 +255,7 @@ pub(super) fn listener(
                 (
                     "envoy.filters.network.http_connection_manager",
                     pack_as::<http_connection_manager::v3::HttpConnectionManager>(
-                        connection_manager(form, name, service, at, mode, service_settings),
+                        connection_manager(encoding, name, service, at, mode, service_settings),
                     ),
                 )
             }
@@ -273,7 +274,7 @@ pub(super) fn listener(
 }
 
 fn connection_manager(
-    form: ListenerEncoding,
+    encoding: ListenerEncoding,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -292,7 +293,7 @@ fn connection_manager(
             )),
             // 0 disables the route's idle timeout. The connection manager's timeout still limits
             // the wait for request headers.
-            idle_timeout: (form != ListenerEncoding::V0_3)
+            idle_timeout: (encoding != ListenerEncoding::V0_3)
                 .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
@@ -319,10 +320,12 @@ fn connection_manager(
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
-        http_protocol_options: (form == ListenerEncoding::Current).then(|| Http1ProtocolOptions {
-            accept_http_10: true,
-            // `Host` is optional in HTTP/1.0, but Envoy needs one.
-            default_host_for_http_10: at.to_string(),
+        http_protocol_options: (encoding == ListenerEncoding::Current).then(|| {
+            Http1ProtocolOptions {
+                accept_http_10: true,
+                // `Host` is optional in HTTP/1.0, but Envoy needs one.
+                default_host_for_http_10: at.to_string(),
+            }
         }),
         upgrade_configs: upgrade.into_iter().collect(),
         stream_idle_timeout: service_settings.idle_timeout.map(to_proto_duration),

@@ -43,15 +43,15 @@ use tokio::time::Instant;
 
 pub use self::traffic::AdminClient;
 use self::{resources::ResourceBuilder, server::XdsServer, service_settings::SettingsFile};
-pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
-use proxy::plane::{NextCheck, Plane, PlaneDetail, Report};
+pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedResourceStatus, StreamStatus};
+use proxy::plane::{NextCheckTime, Plane, PlaneDetail, Report};
 
 /// How long after startup Envoy may take to connect before a problem is reported.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that new endpoints are held back for the first DNS lookup of their host's name.
-const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+const FIRST_DNS_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Settings of the xDS server.
 #[derive(Debug, Clone)]
@@ -97,7 +97,7 @@ impl EnvoyPlane {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
             resource_builder: ResourceBuilder::new(settings.bind)
-                .with_fallback(settings.is_main_plane),
+                .with_builtin_fallback(settings.is_main_plane),
             hosts: settings
                 .hostnames
                 .map(|resolver| NameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
@@ -112,7 +112,7 @@ impl EnvoyPlane {
 
     /// Reloads the per-service settings if their file has changed. Returns whether any xDS resource
     /// changed.
-    async fn read_settings(&mut self) -> bool {
+    async fn reload_settings_if_changed(&mut self) -> bool {
         let Some(file) = &mut self.settings_file else {
             return false;
         };
@@ -137,15 +137,15 @@ impl EnvoyPlane {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
                 .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
                 .fix("start Envoy")
-                .run("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
+                .with_command("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
         })
     }
 
-    fn publish_resources(&mut self, routes: u64) {
+    fn publish_resources(&mut self, routes_version: u64) {
         if let Some(hosts) = &mut self.hosts {
             hosts.set_names(&self.resource_builder.hostnames());
             self.resource_builder
-                .set_hosts(Arc::new(hosts.addresses().collect()));
+                .set_host_addresses(Arc::new(hosts.addresses().collect()));
             let problems = hosts
                 .errors()
                 .map(|(name, reason)| lookup_problem(name, reason));
@@ -154,17 +154,17 @@ impl EnvoyPlane {
         self.server
             .status
             .set_resource_counts(|kind| self.resource_builder.count(kind));
-        self.published = Some(routes);
-        self.push_to_server(routes);
+        self.published = Some(routes_version);
+        self.push_to_server(routes_version);
     }
 
     /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
-    fn push_to_server(&mut self, routes: u64) {
+    fn push_to_server(&mut self, routes_version: u64) {
         if self.server.status.has_streams() {
             self.resource_builder.start_encoding();
         }
         if let Some(resources) = self.resource_builder.resources() {
-            self.server.publish(routes, resources);
+            self.server.publish(routes_version, resources);
         }
     }
 }
@@ -179,9 +179,9 @@ fn lookup_problem(name: &str, reason: &str) -> Problem {
 impl Plane for EnvoyPlane {
     const NAME: &'static str = "envoy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         if self.published.is_none() {
-            self.read_settings().await;
+            self.reload_settings_if_changed().await;
         }
         // If Envoy is not the main data plane, no ports are reserved for the built-in proxy, so
         // Envoy gets all of them. Endpoints behind tunnels are left out, as Envoy cannot reach
@@ -193,17 +193,17 @@ impl Plane for EnvoyPlane {
         self.resource_builder.update_routes(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
             hosts.set_names(&self.resource_builder.hostnames());
-            hosts.wait_for_first_results(FIRST_LOOKUP_TIMEOUT).await;
+            hosts.wait_for_first_results(FIRST_DNS_LOOKUP_TIMEOUT).await;
         }
         self.publish_resources(routes.number);
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         self.server.listen().await;
         self.reporter.set(self.connection_problem());
         let routes = self.published?;
-        if self.read_settings().await {
+        if self.reload_settings_if_changed().await {
             self.publish_resources(routes);
         }
         None
@@ -223,7 +223,7 @@ impl Plane for EnvoyPlane {
         }
     }
 
-    async fn wait_for_event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheckTime {
         let lookup = OptionFuture::from(self.hosts.as_mut().map(NameTracker::changed));
         tokio::select! {
             () = self.server.status.progress.notified() => self.push_to_server(self.published?),

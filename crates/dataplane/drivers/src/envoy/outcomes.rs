@@ -38,14 +38,14 @@ pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>
 /// Call results since Envoy's endpoint counters were last read, by port and by instance.
 #[derive(Debug, Default)]
 pub(super) struct CallOutcomes {
-    pub(super) by_port: BTreeMap<u16, PortOutcome>,
+    pub(super) by_port: BTreeMap<u16, PortErrorCounts>,
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
 /// Failed calls to one ServicePort that only Envoy's per-endpoint counters show, not its cluster
 /// statistics.
 #[derive(Debug, Default)]
-pub(super) struct PortOutcome {
+pub(super) struct PortErrorCounts {
     pub(super) abandoned: u64,
     pub(super) grpc_errors: u64,
 }
@@ -107,7 +107,7 @@ impl LastEndpointCounts {
                 errors += given_up;
             }
             if (total > 0 || errors > 0)
-                && let Some(name) = InstanceName::between_readings(
+                && let Some(name) = InstanceName::at_address_across_readings(
                     [&self.routes, routes],
                     (Protocol::Tcp, port),
                     address,

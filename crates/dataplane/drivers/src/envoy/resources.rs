@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     draining::DrainingEndpoints,
-    encode::{self, EndpointShare, ListenerEncoding},
+    encode::{self, EndpointLbSettings, ListenerEncoding},
     names::{ServiceKey, grpc_cluster_of},
     service_settings::SettingsByService,
 };
@@ -41,7 +41,7 @@ use routes::{Endpoint, PortPlacement, Route, Routes};
 
 /// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
 /// to compare all resources.
-const CHANGE_SETS_MAX: usize = 64;
+const CHANGE_HISTORY_MAX: usize = 64;
 
 /// Type of resource, in the order in which new ones are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -117,17 +117,21 @@ impl Resource {
 
     /// Stores how an earlier sidecar release encoded this resource, if that differs from the
     /// current encoding.
-    pub(super) fn with_legacy_encoding(mut self, form: ListenerEncoding, encoded: Vec<u8>) -> Self {
+    pub(super) fn with_legacy_encoding(
+        mut self,
+        encoding: ListenerEncoding,
+        encoded: Vec<u8>,
+    ) -> Self {
         if encoded != self.encoded {
             self.legacy
-                .push((form, Arc::new(Self::new(&self.name, encoded))));
+                .push((encoding, Arc::new(Self::new(&self.name, encoded))));
         }
         self
     }
 
     /// Returns this resource as it is encoded in `form`.
-    pub(super) fn in_encoding(self: &Arc<Self>, form: ListenerEncoding) -> &Arc<Self> {
-        let former = self.legacy.iter().find(|(other, _)| *other == form);
+    pub(super) fn in_encoding(self: &Arc<Self>, encoding: ListenerEncoding) -> &Arc<Self> {
+        let former = self.legacy.iter().find(|(other, _)| *other == encoding);
         former.map_or(self, |(_, resource)| resource)
     }
 }
@@ -195,7 +199,7 @@ impl Resources {
         }
         self.number += 1;
         self.change_sets.push_back(Arc::new(step));
-        if self.change_sets.len() > CHANGE_SETS_MAX {
+        if self.change_sets.len() > CHANGE_HISTORY_MAX {
             self.change_sets.pop_front();
         }
         true
@@ -260,7 +264,7 @@ impl ResourceBuilder {
 
     /// Sets whether the built-in proxy serves the ports that [need it](Route::needs_builtin).
     #[must_use]
-    pub fn with_fallback(self, has_fallback: bool) -> Self {
+    pub fn with_builtin_fallback(self, has_fallback: bool) -> Self {
         Self {
             has_fallback,
             ..self
@@ -310,7 +314,7 @@ impl ResourceBuilder {
     }
 
     /// Sets the resolved IP address of each host name. Returns whether any resource has changed.
-    pub fn set_hosts(&mut self, hosts: Arc<HashMap<String, IpAddr>>) -> bool {
+    pub fn set_host_addresses(&mut self, hosts: Arc<HashMap<String, IpAddr>>) -> bool {
         let differs = |endpoint: &Endpoint| {
             self.hosts.get(&endpoint.hostname) != hosts.get(&endpoint.hostname)
         };
@@ -346,37 +350,40 @@ impl ResourceBuilder {
     fn rebuild(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
         let mut changes = Vec::new();
         for key in keys {
-            let (outline, endpoints) = self.resource_set(&key);
+            let (resource_set, endpoints) = self.resource_set(&key);
             if self.resources.is_some() {
-                changes.extend(self.encode(&key, outline, &endpoints));
+                changes.extend(self.encode(&key, resource_set, &endpoints));
             }
-            self.record_resource_set(key, outline);
+            self.record_resource_set(key, resource_set);
         }
         let resources = self.resources.as_mut();
         resources.is_some_and(|resources| resources.apply(changes))
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record_resource_set(&mut self, key: ServiceKey, outline: ResourceSet) {
+    fn record_resource_set(&mut self, key: ServiceKey, resource_set: ResourceSet) {
         let before = self.resource_sets.remove(&key).unwrap_or_default();
         for kind in ResourceType::ALL {
-            self.counts[kind.index()] += outline.count(kind);
+            self.counts[kind.index()] += resource_set.count(kind);
             self.counts[kind.index()] -= before.count(kind);
         }
-        if outline.has_cluster {
-            self.resource_sets.insert(key, outline);
+        if resource_set.has_cluster {
+            self.resource_sets.insert(key, resource_set);
         }
     }
 
     /// Decides which resources a service has at a port. Returns them with its endpoints.
-    fn resource_set(&self, key: &ServiceKey) -> (ResourceSet, BTreeMap<SocketAddr, EndpointShare>) {
+    fn resource_set(
+        &self,
+        key: &ServiceKey,
+    ) -> (ResourceSet, BTreeMap<SocketAddr, EndpointLbSettings>) {
         let (port, service) = key;
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
         let builtin_route = route.filter(|route| self.needs_builtin(route));
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
-            Some(route) => self.relay_endpoints(*port, route),
+            Some(route) => self.builtin_proxy_endpoints(*port, route),
             None => self.endpoints(*port, route, self.draining.get(key)),
         };
         let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
@@ -397,12 +404,12 @@ impl ResourceBuilder {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))
         };
-        let outline = ResourceSet {
+        let resource_set = ResourceSet {
             has_cluster,
             has_grpc,
             listener: own_route.map(|route| route.mode).filter(has_listener),
         };
-        (outline, endpoints)
+        (resource_set, endpoints)
     }
 
     /// Encodes the xDS resources of a service at a port. A resource that should not exist is
@@ -410,19 +417,20 @@ impl ResourceBuilder {
     fn encode(
         &self,
         (port, service): &ServiceKey,
-        outline: ResourceSet,
-        endpoints: &BTreeMap<SocketAddr, EndpointShare>,
+        resource_set: ResourceSet,
+        endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
     ) -> [(ResourceType, Arc<str>, Option<Resource>); 5] {
         let name: Arc<str> = format!("{service}:{port}").into();
         let grpc_name = grpc_cluster_of(&name);
         let service_settings = self.service_settings.for_service(service);
-        let listener = outline.listener.map(|mode| {
+        let listener = resource_set.listener.map(|mode| {
             let address = SocketAddr::new(self.bind, *port);
-            let encoded =
-                |form| encode::listener(form, &name, service, address, mode, &service_settings);
+            let encoded = |encoding| {
+                encode::listener(encoding, &name, service, address, mode, &service_settings)
+            };
             let mut listener = Resource::new(&name, encoded(ListenerEncoding::Current));
-            for form in ListenerEncoding::LEGACY {
-                listener = listener.with_legacy_encoding(form, encoded(form));
+            for encoding in ListenerEncoding::LEGACY {
+                listener = listener.with_legacy_encoding(encoding, encoded(encoding));
             }
             listener
         });
@@ -438,8 +446,8 @@ impl ResourceBuilder {
                 resource(ResourceType::Endpoints, name, assignment),
             ]
         };
-        let [cluster, assignment] = upstream(&name, outline.has_cluster, false);
-        let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, outline.has_grpc, true);
+        let [cluster, assignment] = upstream(&name, resource_set.has_cluster, false);
+        let [grpc_cluster, grpc_assignment] = upstream(&grpc_name, resource_set.has_grpc, true);
         let listener = (ResourceType::Listener, name, listener);
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
@@ -447,7 +455,11 @@ impl ResourceBuilder {
     /// Returns the Envoy endpoints for a port that has moved to the built-in proxy: just that
     /// proxy. Requests on Envoy's remaining connections are forwarded there. Empty in `tcp` mode,
     /// since an existing TCP connection never picks another endpoint.
-    fn relay_endpoints(&self, port: u16, route: &Route) -> BTreeMap<SocketAddr, EndpointShare> {
+    fn builtin_proxy_endpoints(
+        &self,
+        port: u16,
+        route: &Route,
+    ) -> BTreeMap<SocketAddr, EndpointLbSettings> {
         if route.mode == ProxyMode::Tcp || route.placement == PortPlacement::Unserved {
             return BTreeMap::new();
         }
@@ -456,7 +468,7 @@ impl ResourceBuilder {
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
             ip => ip,
         };
-        let share = EndpointShare {
+        let share = EndpointLbSettings {
             weight: 1,
             is_draining: false,
             is_reserve: false,
@@ -472,9 +484,9 @@ impl ResourceBuilder {
         port: u16,
         route: Option<&Arc<Route>>,
         draining: &BTreeSet<Endpoint>,
-    ) -> BTreeMap<SocketAddr, EndpointShare> {
+    ) -> BTreeMap<SocketAddr, EndpointLbSettings> {
         let listener = SocketAddr::new(self.bind, port);
-        let mut shares = BTreeMap::<SocketAddr, EndpointShare>::new();
+        let mut shares = BTreeMap::<SocketAddr, EndpointLbSettings>::new();
         let alive = route.into_iter().flat_map(|route| {
             let endpoints = route.endpoints.iter().map(|endpoint| (endpoint, false));
             endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
@@ -498,7 +510,7 @@ impl ResourceBuilder {
                 address.set_ip(*ip);
             }
             let weight = u32::from(endpoint.weight);
-            let share = shares.entry(address).or_insert(EndpointShare {
+            let share = shares.entry(address).or_insert(EndpointLbSettings {
                 weight: 0,
                 is_draining: drains,
                 is_reserve,

@@ -39,7 +39,7 @@ use super::{
 const STREAMS_MAX: usize = 256;
 /// Maximum number of HTTP/2 streams per connection. Envoy uses one stream, and opens another only
 /// to replace it.
-const CONNECTION_STREAMS_MAX: u32 = 16;
+const STREAMS_PER_CONNECTION_MAX: u32 = 16;
 /// Maximum size of an xDS request, in bytes. It is enough for the resource names and versions of
 /// 100,000 services.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -103,7 +103,7 @@ impl XdsServer {
         let mut protocols = http_server::default_protocols().http2_only();
         protocols
             .http2()
-            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+            .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT);
         let server = http_server::serve(
@@ -116,8 +116,8 @@ impl XdsServer {
     }
 
     /// Publishes `resources`, built from version `routes` of the routes, to all xDS streams.
-    pub(super) fn publish(&self, routes: u64, resources: &Resources) {
-        if self.status.set_latest(routes, resources) {
+    pub(super) fn publish(&self, routes_version: u64, resources: &Resources) {
+        if self.status.set_latest_versions(routes_version, resources) {
             debug!(number = resources.number, "resources for Envoy");
             let resources = Arc::new(resources.clone());
             self.resources_tx.send_replace(Some(resources));

@@ -32,15 +32,15 @@ pub struct SettingsByService(BTreeMap<String, ServiceSettings>);
 #[serde(deny_unknown_fields)]
 pub struct ServiceSettings {
     /// Connect timeout for endpoints. Default: 500 ms.
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub connect_timeout: Option<Duration>,
     /// Request timeout, from the end of the request to the end of the response. Default: 0, no
     /// timeout.
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub request_timeout: Option<Duration>,
     /// Idle timeout of a request or connection. By default there is none, except in `tcp` mode,
     /// where Envoy's default of 1 h applies.
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub idle_timeout: Option<Duration>,
     /// Maximum number of connections to all endpoints together. Default: Envoy's 1,024.
     pub max_connections: Option<u32>,
@@ -66,16 +66,18 @@ pub struct OutlierSettings {
     /// default these responses only count towards `consecutive_5xx`.
     pub consecutive_gateway_failure: Option<u32>,
     /// Interval between Envoy's outlier analyses. Default: 10 s.
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub interval: Option<Duration>,
     /// Duration of the first ejection. Default: 30 s.
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub base_ejection_time: Option<Duration>,
     /// Maximum share of a service's endpoints that are ejected at a time, in percent. Default: 10.
     pub max_ejection_percent: Option<u32>,
 }
 
-fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+fn deserialize_duration<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let parsed = parse_duration(&text).filter(|time| time.as_secs() <= 86_400 * 365);
     let expected = &"a duration such as 500ms, 20s or 1m30s";
@@ -149,8 +151,8 @@ impl SettingsFile {
     /// settings if it is missing.
     pub(super) async fn read_if_changed(&mut self) -> Option<SettingsByService> {
         let metadata = tokio::fs::metadata(&self.path).await;
-        let stamp = metadata.ok().as_ref().map(FileFingerprint::from);
-        if self.fingerprint.replace(stamp) == Some(stamp) {
+        let fingerprint = metadata.ok().as_ref().map(FileFingerprint::from);
+        if self.fingerprint.replace(fingerprint) == Some(fingerprint) {
             return None;
         }
         let settings = match user_file::read_async(&self.path, FILE_BYTES_MAX).await {
@@ -159,7 +161,7 @@ impl SettingsFile {
             Err(error) => Err(error.to_string()),
         };
         let file = self.path.display();
-        if settings.is_ok() && stamp.is_some() {
+        if settings.is_ok() && fingerprint.is_some() {
             info!(%file, "service settings for Envoy loaded");
         }
         self.reporter.set(settings.as_ref().err().map(|error| {

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use proxy::plane::{
     ServedRoutes,
-    status::envoy::{CountsByResourceType, EnvoyStatus, RejectedStatus, StreamStatus},
+    status::envoy::{CountsByResourceType, EnvoyStatus, RejectedResourceStatus, StreamStatus},
 };
 
 use super::{
@@ -83,7 +83,7 @@ impl SharedStatus {
             for rejection in &stream.rejected {
                 let entry = rejected
                     .entry((rejection.kind, rejection.name.clone()))
-                    .or_insert_with(|| RejectedStatus {
+                    .or_insert_with(|| RejectedResourceStatus {
                         kind: rejection.kind.as_str().to_owned(),
                         name: rejection.name.to_string(),
                         words: rejection.message.clone(),
@@ -127,8 +127,11 @@ impl SharedStatus {
 
     /// Records the newest routes, and the resources built from them. Returns whether the resources
     /// changed.
-    pub(super) fn set_latest(&self, routes: u64, resources: &Resources) -> bool {
-        let before = self.lock().newest.replace((routes, resources.number));
+    pub(super) fn set_latest_versions(&self, routes_version: u64, resources: &Resources) -> bool {
+        let before = self
+            .lock()
+            .newest
+            .replace((routes_version, resources.number));
         before.is_none_or(|(_, number)| number != resources.number)
     }
 
@@ -180,9 +183,9 @@ impl SharedStatus {
     }
 
     pub(super) fn update_stream(&self, number: u64, subscription: &Subscription) {
-        let settled = subscription.is_settled();
-        let settled_at = subscription.settled_version();
-        let counts = per_resource_type(|kind| subscription.count(kind));
+        let settled = subscription.has_nothing_outstanding();
+        let settled_at = subscription.answered_resources_version();
+        let counts = per_resource_type(|kind| subscription.client_resource_count(kind));
         let rejected = subscription
             .rejections()
             .take(REJECTED_RESOURCES_MAX)

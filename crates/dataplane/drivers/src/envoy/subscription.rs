@@ -39,9 +39,9 @@ use super::{
 /// a later agent that this Envoy has its listeners in [`ListenerEncoding::Current`].
 const CURRENT_ENCODING_SUFFIX: &str = "-2";
 /// Length of a version hash, without [`CURRENT_ENCODING_SUFFIX`].
-const HASH_DIGITS: usize = 16;
+const VERSION_HASH_DIGITS: usize = 16;
 /// Maximum length of an Envoy's error message, in bytes.
-const MESSAGE_BYTES_MAX: usize = 1024;
+const NACK_MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum time that a change waits for its dependencies.
 pub const DEPENDENCY_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -140,24 +140,24 @@ impl Subscription {
     }
 
     /// Whether the client has ACKed or NACKed all responses, and no changes are left to send.
-    pub fn is_settled(&self) -> bool {
-        let is_settled =
+    pub fn has_nothing_outstanding(&self) -> bool {
+        let has_nothing_outstanding =
             |state: &ResourceTypeState| state.pending.is_none() && state.dirty.is_empty();
-        self.kinds.iter().all(is_settled)
+        self.kinds.iter().all(has_nothing_outstanding)
     }
 
     /// Returns the [`Resources::number`] that the client has fully accepted or rejected; `None`
     /// while changes are outstanding, or before it has subscribed.
-    pub fn settled_version(&self) -> Option<u64> {
+    pub fn answered_resources_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
         let is_complete =
             is_subscribed(ResourceType::Cluster) && is_subscribed(ResourceType::Listener);
-        (is_complete && self.is_settled()).then_some(resources.number)
+        (is_complete && self.has_nothing_outstanding()).then_some(resources.number)
     }
 
     /// Returns the number of resource names of this type for which the client's state is known.
-    pub fn count(&self, kind: ResourceType) -> usize {
+    pub fn client_resource_count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
 
@@ -233,17 +233,18 @@ impl Subscription {
 
     fn next_response(&mut self, kind: ResourceType, now: Instant) -> Option<Response> {
         let resources = self.resources.clone()?;
-        self.kinds[kind.index()].retry_rejected(now);
+        self.kinds[kind.index()].schedule_due_retries(now);
         loop {
             let state = &mut self.kinds[kind.index()];
             if !state.is_subscribed || state.pending.is_some() {
                 return None;
             }
-            let trial = state.retry_batches.pop_front();
-            let is_trial = trial.is_some();
-            let (changes, some_wait) = self.sendable_changes(kind, &resources, trial.as_ref(), now);
+            let retry_batch = state.retry_batches.pop_front();
+            let is_retry = retry_batch.is_some();
+            let (changes, some_wait) =
+                self.sendable_changes(kind, &resources, retry_batch.as_ref(), now);
             let state = &mut self.kinds[kind.index()];
-            if changes.is_empty() && is_trial {
+            if changes.is_empty() && is_retry {
                 continue;
             }
             if changes.is_empty() && !state.awaits_response {
@@ -308,7 +309,7 @@ impl Subscription {
         &mut self,
         kind: ResourceType,
         resources: &Resources,
-        trial: Option<&BTreeSet<Arc<str>>>,
+        retry_batch: Option<&BTreeSet<Arc<str>>>,
         now: Instant,
     ) -> (Vec<ResourceChange>, bool) {
         let state = &self.kinds[kind.index()];
@@ -316,11 +317,11 @@ impl Subscription {
         let mut settled = Vec::new();
         let mut later = Vec::new();
         let mut gone = Vec::new();
-        let mut awaited_ports = BTreeSet::new();
-        let removals = trial.map(|_| &state.dirty);
-        let candidates = trial.unwrap_or(&state.dirty).iter();
+        let mut pending_listener_ports = BTreeSet::new();
+        let removals = retry_batch.map(|_| &state.dirty);
+        let candidates = retry_batch.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
-        let form = if !state.has_sent_response
+        let encoding = if !state.has_sent_response
             && state.first_version == legacy_v0_3_version(kind, resources)
         {
             ListenerEncoding::V0_3
@@ -336,11 +337,11 @@ impl Subscription {
                 .get(kind, name)
                 .filter(|_| state.is_subscribed_to(name));
             let target = target.map(|current| {
-                let former = ListenerEncoding::LEGACY.map(|form| current.in_encoding(form));
+                let former = ListenerEncoding::LEGACY.map(|encoding| current.in_encoding(encoding));
                 former
                     .into_iter()
                     .find(is_held)
-                    .unwrap_or_else(|| current.in_encoding(form))
+                    .unwrap_or_else(|| current.in_encoding(encoding))
             });
             match target {
                 Some(resource) => {
@@ -350,16 +351,16 @@ impl Subscription {
                         settled.push(name.clone());
                         continue;
                     }
-                    if trial.is_some_and(|trial| !trial.contains(name)) {
+                    if retry_batch.is_some_and(|retry_batch| !retry_batch.contains(name)) {
                         continue;
                     }
                     match self.decide_addition(kind, name, resources) {
                         SendDecision::Allowed => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Wait if state.is_overdue(name, now) => {
+                        SendDecision::Wait if state.has_waited_too_long(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
                         SendDecision::Wait => {
-                            awaited_ports.extend(port_of(name));
+                            pending_listener_ports.extend(port_of(name));
                             later.push(name.clone());
                         }
                         SendDecision::Blocked => settled.push(name.clone()),
@@ -376,7 +377,7 @@ impl Subscription {
                         continue;
                     }
                     match self.decide_removal(kind, name) {
-                        SendDecision::Wait if !state.is_overdue(name, now) => {
+                        SendDecision::Wait if !state.has_waited_too_long(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -384,11 +385,11 @@ impl Subscription {
                 }
             }
         }
-        if kind == ResourceType::Listener && !awaited_ports.is_empty() {
+        if kind == ResourceType::Listener && !pending_listener_ports.is_empty() {
             // Keep the old listener until its successor on the same port can be sent.
             due.retain(|(name, resource)| {
                 let stays = resource.is_none()
-                    && port_of(name).is_some_and(|port| awaited_ports.contains(&port));
+                    && port_of(name).is_some_and(|port| pending_listener_ports.contains(&port));
                 if stays {
                     later.push(name.clone());
                 }
@@ -529,14 +530,14 @@ fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
 /// earlier, and gets a legacy encoding.
 fn default_encoding(state: &ResourceTypeState) -> ListenerEncoding {
     match state.first_version.len() {
-        HASH_DIGITS => ListenerEncoding::V0_4,
+        VERSION_HASH_DIGITS => ListenerEncoding::V0_4,
         _ => ListenerEncoding::Current,
     }
 }
 
 /// Truncates an Envoy's error message.
 pub(super) fn truncate_message(message: &str) -> &str {
-    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
+    &message[..message.floor_char_boundary(NACK_MESSAGE_BYTES_MAX)]
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    calls::{self, LastStats, Stats},
+    calls::{self, StatDeltaTracker, Stats},
     names::route_of_cluster,
     outcomes::{CountsByEndpoint, EndpointCounts, LastEndpointCounts},
 };
@@ -44,7 +44,7 @@ pub struct AdminClient {
     /// The `host:port` of Envoy's admin interface; `None` if it has none.
     address: Option<String>,
     client: HttpClient,
-    last_stats: Mutex<LastStats>,
+    last_stats: Mutex<StatDeltaTracker>,
     last_endpoints: Mutex<LastEndpointCounts>,
 }
 
@@ -110,9 +110,9 @@ impl Counters for AdminClient {
         traffic: &'a mut Traffic,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            match self.read_clusters_and_times().await {
+            match self.read_clusters_and_latencies().await {
                 Ok((clusters, times)) => clusters.add_to_traffic(&times, routes, traffic),
-                Err(trouble) => traffic.error = Some(trouble),
+                Err(error) => traffic.error = Some(error),
             }
         })
     }
@@ -126,7 +126,7 @@ impl Counters for AdminClient {
             let stats = stats?;
             // Tolerate a failure of `/clusters`: it is far larger than `/stats`, which is useful on
             // its own.
-            let endpoints = clusters.ok().map(|clusters| clusters.endpoints());
+            let endpoints = clusters.ok().map(|clusters| clusters.counts_by_endpoint());
             let outcomes = endpoints.map(|endpoints| {
                 lock(&self.last_endpoints).take_outcomes(endpoints, reading.routes)
             });
@@ -147,7 +147,9 @@ impl AdminClient {
         }
     }
 
-    async fn read_clusters_and_times(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
+    async fn read_clusters_and_latencies(
+        &self,
+    ) -> Result<(Clusters, HashMap<String, f64>), String> {
         let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
         let (clusters, (_, times)) =
             tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;
@@ -195,8 +197,8 @@ impl AdminClient {
 }
 
 impl Clusters {
-    fn endpoints(&self) -> CountsByEndpoint {
-        let mut endpoints = CountsByEndpoint::new();
+    fn counts_by_endpoint(&self) -> CountsByEndpoint {
+        let mut counts_by_endpoint = CountsByEndpoint::new();
         for cluster in &self.cluster_statuses {
             for host in &cluster.host_statuses {
                 let Some(at) = &host.address.socket_address else {
@@ -211,10 +213,10 @@ impl Clusters {
                     errors: host.stat("rq_error"),
                 };
                 let address = SocketAddr::new(at.address, at.port_value);
-                endpoints.insert((cluster.name.clone(), address), counts);
+                counts_by_endpoint.insert((cluster.name.clone(), address), counts);
             }
         }
-        endpoints
+        counts_by_endpoint
     }
 
     fn add_to_traffic(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {

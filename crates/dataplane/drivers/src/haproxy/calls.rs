@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::stat::{StatRow, StatTable, port_from_name};
 use proxy::calls::{
-    CallSample, InstanceCallCounts, InstanceName, SourceCallCounts, UndetectableErrors, Unit,
+    CallSample, CallUnit, InstanceCallCounts, InstanceName, SourceCallCounts, UndetectableErrors,
     counter_increase,
 };
 
@@ -45,7 +45,7 @@ pub(super) struct CallTracker {
 #[derive(Debug, Clone, Default)]
 pub(super) struct ProxyCounts {
     service: Option<String>,
-    unit: Unit,
+    unit: CallUnit,
     unseen: UndetectableErrors,
     open: u64,
     stats: CallStats,
@@ -111,16 +111,16 @@ impl CallStats {
 impl ProxyCounts {
     /// Returns the numbers of calls and errors since the `earlier` counts. Also adds each server's
     /// share to its entry in `instances`.
-    fn since(
+    fn calls_and_errors_since(
         &self,
         earlier: &Self,
         instances: &mut BTreeMap<InstanceName, (u64, u64)>,
     ) -> (u64, u64) {
-        let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, figures))| {
+        let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, stats))| {
             let (former, before) = earlier.servers.get(name).cloned().unwrap_or_default();
             (
                 InstanceName::if_unambiguous(former, instance.clone()),
-                figures.since(before),
+                stats.since(before),
             )
         }));
         let all = self.stats.since(earlier.stats);
@@ -204,7 +204,8 @@ impl CallTracker {
                 (None, None) => continue,
             };
             let calls = self.untaken.entry(service).or_default();
-            let (total, errors) = counts.since(&earlier, &mut self.untaken_instances);
+            let (total, errors) =
+                counts.calls_and_errors_since(&earlier, &mut self.untaken_instances);
             calls.total += total;
             calls.errors += errors;
             if total > 0 || counts.open > 0 {
@@ -240,17 +241,17 @@ impl CallTracker {
 }
 
 /// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
-fn unobservable_errors(backend: &str, unit: Unit, version: (u32, u32)) -> UndetectableErrors {
+fn unobservable_errors(backend: &str, unit: CallUnit, version: (u32, u32)) -> UndetectableErrors {
     let is_grpc_pool = backend
         .strip_prefix('g')
         .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
-        Unit::Connections => UndetectableErrors::HAPROXY_PAYLOAD_ERRORS,
+        CallUnit::Connections => UndetectableErrors::HAPROXY_PAYLOAD_ERRORS,
         _ if is_grpc_pool || backend.starts_with("grpc-") => {
             UndetectableErrors::HAPROXY_GRPC_STATUSES
         }
         _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrors::HAPROXY_CLIENT_ABORTS,
-        Unit::Requests => UndetectableErrors::NONE,
+        CallUnit::Requests => UndetectableErrors::NONE,
     }
 }
 
@@ -264,7 +265,7 @@ pub(super) fn parse_proxy_counts<'a>(
     let mut proxies = HashMap::<_, ProxyCounts>::new();
     for row in StatTable::new(table).rows() {
         let (name, part) = (row.text("pxname"), row.text("svname"));
-        let (route, figures) = (route_of(name), CallStats::from_row(&row));
+        let (route, stats) = (route_of(name), CallStats::from_row(&row));
         let counts = proxies
             .entry((part != "FRONTEND", name.to_owned()))
             .or_default();
@@ -272,13 +273,13 @@ pub(super) fn parse_proxy_counts<'a>(
             let place = route.zip(row.text("addr").parse().ok());
             let instance =
                 place.and_then(|(route, address)| InstanceName::at_address(route, address));
-            counts.servers.insert(part.to_owned(), (instance, figures));
+            counts.servers.insert(part.to_owned(), (instance, stats));
             continue;
         }
         counts.service = route.map(|route| route.service.clone());
-        counts.stats = figures;
+        counts.stats = stats;
         if row.text("mode") == "http" {
-            counts.unit = Unit::Requests;
+            counts.unit = CallUnit::Requests;
         }
         if part == "BACKEND" {
             counts.open = row.number("scur");

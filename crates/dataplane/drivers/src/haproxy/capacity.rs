@@ -16,7 +16,7 @@ const THREADS_MAX: u64 = 1024;
 const THREAD_GROUPS_MAX: u64 = 32;
 /// Largest number of threads that every HAProxy version keeps in a single thread group. With more
 /// threads, HAProxy 3.4 creates several groups.
-const GROUP_THREADS_MAX: u64 = 16;
+const THREADS_PER_GROUP_MAX: u64 = 16;
 
 /// Connection and thread limits that fit within HAProxy's file descriptor limit.
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +78,7 @@ impl ProcessLimits {
             } else {
                 MAXCONN_AUTOMATIC
             },
-            threads: needs_one_group.then_some(self.processors.clamp(1, GROUP_THREADS_MAX)),
+            threads: needs_one_group.then_some(self.processors.clamp(1, THREADS_PER_GROUP_MAX)),
         }
     }
 }

@@ -38,7 +38,7 @@ use super::{
 const CONNECTIONS_MAX: u64 = 4096;
 const STATS_PORT_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
-const KEEPALIVE_TIMES_MIN_VERSION: (u32, u32) = (2, 3);
+const TCP_KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
 
 /// Controls HAProxy in classic mode: renders a configuration file and reloads HAProxy on each
 /// change.
@@ -79,13 +79,13 @@ impl ClassicMode {
             return Err(HaproxyError::Deferred(end));
         }
         if self.applied.is_none() {
-            self.prepare(&haproxy.process).await;
+            self.prepare_first_reload(&haproxy.process).await;
         }
         // Give recovering instances their final weight at once: reloading HAProxy for each step of
         // the gradual ramp-up would cost more than it helps.
-        let routes = servable_routes(&view.routes.with_final_weights(), haproxy.bind);
+        let routes = servable_routes(&view.routes.with_ramp_up_completed(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
-        self.report_omissions(&catalog);
+        self.report_omitted_instances(&catalog);
         self.render_and_reload(haproxy, &catalog, &routes).await?;
         self.is_current = true;
         let missing = catalog.omitted.into_iter().filter(|omitted| {
@@ -99,7 +99,7 @@ impl ClassicMode {
         Ok(())
     }
 
-    async fn prepare(&mut self, process: &HaproxyProcess) {
+    async fn prepare_first_reload(&mut self, process: &HaproxyProcess) {
         let config = &process.config;
         if ConfigFile::new(&config.config_file).restore_backup() {
             info!("reverted an unconfirmed configuration of an earlier run");
@@ -108,7 +108,7 @@ impl ClassicMode {
         // binary.
         if config.reload_command.is_none() && config.verify_command.is_none() {
             let version = process.version().await.map(|(number, _)| number);
-            self.has_keepalive_times = version >= Some(KEEPALIVE_TIMES_MIN_VERSION);
+            self.has_keepalive_times = version >= Some(TCP_KEEPALIVE_MIN_VERSION);
         }
     }
 
@@ -163,7 +163,7 @@ impl ClassicMode {
         Ok(())
     }
 
-    fn report_omissions(&mut self, catalog: &TemplateCatalog) {
+    fn report_omitted_instances(&mut self, catalog: &TemplateCatalog) {
         self.omissions.set(catalog.omitted.iter().map(|omitted| {
             let (service, id, host) = (&omitted.service, &omitted.id, &omitted.hostname);
             let what = format!(
@@ -189,7 +189,7 @@ async fn install_and_reload(
     before_reload: impl Future<Output = ()>,
 ) -> Result<(), HaproxyError> {
     let config = &process.config;
-    let socket = handover_socket(&file.text());
+    let socket = find_listener_handover_socket(&file.text());
     let draft = block_in_place(|| file.write_draft(content))?;
     let verify = async || {
         process
@@ -200,7 +200,7 @@ async fn install_and_reload(
     let command = config.verify_command.as_ref();
     if command.is_none_or(|command| {
         process
-            .command_with_file(command, file.draft_path())
+            .substitute_config_path(command, file.draft_path())
             .is_some()
     }) {
         verify().await?;
@@ -256,7 +256,7 @@ fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
 
 /// Returns the socket over which a HAProxy with this configuration passes its listeners to a
 /// successor.
-fn handover_socket(text: &str) -> Option<String> {
+fn find_listener_handover_socket(text: &str) -> Option<String> {
     let mut sockets = text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let ["stats", "socket", path, options @ ..] = &words[..] else {
@@ -280,7 +280,7 @@ mod tests {
     use routes::RouteDeriver;
 
     use super::*;
-    use crate::haproxy::test_script::{config, plane};
+    use crate::haproxy::test_script::{classic_config, plane};
     use proxy::{
         plane::Plane as _,
         test_data::{now, service},
@@ -291,7 +291,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let template_file = dir.path().join("template");
         std::fs::write(&template_file, "global\n    daemon").unwrap();
-        let mut config = config(dir.path());
+        let mut config = classic_config(dir.path());
         config.template_file = Some(template_file);
         let view = Arc::new(View::empty("here", "lab"));
         plane(&config).apply(&view).await;
@@ -302,7 +302,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn changed_zone_of_a_host_changes_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
+        let config = classic_config(dir.path());
         let mut catalog = Catalog::new("here", "lab");
         for host in ["here", "far"] {
             catalog.member_up(host, ExpiryPolicy::Membership, now());

@@ -16,9 +16,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
 /// Timeout for `haproxy -v`. The configured binary may be a wrapper script that does not support
 /// that option, and so does not exit.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of HAProxy's messages in an error, in characters.
-const REASON_CHARS_MAX: usize = 400;
+const FAILURE_REASON_CHARS_MAX: usize = 400;
 /// File that receives the daemon's output in runtime mode.
 const LOG_FILE: &str = "haproxy.log";
 
@@ -26,7 +26,7 @@ impl HaproxyProcess {
     /// Returns HAProxy's version, as (major, minor) and as text; `None` if the binary prints none.
     pub(super) async fn version(&self) -> Option<((u32, u32), String)> {
         let line = [self.config.binary.clone(), "-v".to_owned()];
-        let output = command::run(&line, VERSION_TIMEOUT, &self.orphans)
+        let output = command::run(&line, VERSION_COMMAND_TIMEOUT, &self.orphans)
             .await
             .ok()?;
         // `HAProxy version 2.6.12-1 2023/12/16 - …`, or `HA-Proxy version …` before 2.3.
@@ -105,7 +105,11 @@ impl HaproxyProcess {
             // message.
             .filter(|line| !(line.starts_with("Process ") && line.contains(" exited with code ")))
             .collect();
-        let reason: String = messages.join("; ").chars().take(REASON_CHARS_MAX).collect();
+        let reason: String = messages
+            .join("; ")
+            .chars()
+            .take(FAILURE_REASON_CHARS_MAX)
+            .collect();
         let (restart, setting) = match self.config.mode {
             _ if reason.is_empty() => return "no output".to_owned(),
             _ if !reason.contains("FD limit") => return reason,
@@ -119,7 +123,7 @@ impl HaproxyProcess {
 
     /// Returns a configured command with `file` in place of the configuration file's path; `None`
     /// if the command does not contain that path.
-    pub(super) fn command_with_file(&self, command: &str, file: &Path) -> Option<String> {
+    pub(super) fn substitute_config_path(&self, command: &str, file: &Path) -> Option<String> {
         let configured = self.config.config_file.to_string_lossy();
         replace_path(command, &configured, &file.to_string_lossy())
     }
@@ -160,7 +164,8 @@ mod tests {
         let wanted = "[haproxy.main()] Cannot raise FD limit to 8223, limit is 4096.; start sidecar \
                       with a higher limit of open files (LimitNOFILE, ulimit -n), or set a lower \
                       maxconn in the template";
-        let process = HaproxyProcess::new(crate::haproxy::test_script::config(Path::new("")));
+        let process =
+            HaproxyProcess::new(crate::haproxy::test_script::classic_config(Path::new("")));
         let reason = |output: &str| process.failure_reason(output);
         assert_eq!(reason(&output(17)), wanted);
         assert_eq!(reason(&output(18)), wanted);

@@ -27,7 +27,7 @@ use proxy::{
 /// Timeout for a regular reading of the counters. The next constant is the shorter timeout for the
 /// reading just before a reload, which has to wait for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
+const PRE_RELOAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
 const PER_POOL_QUERIES_MAX: usize = 64;
@@ -64,9 +64,9 @@ impl Counters for HaproxyCounters {
         reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
-            let ledger = &mut *self.call_tracker.lock().await;
-            match timeout(READ_TIMEOUT, self.read_calls(ledger, reading.routes)).await {
-                Ok(Ok(())) => Ok(ledger.take()),
+            let tracker = &mut *self.call_tracker.lock().await;
+            match timeout(READ_TIMEOUT, self.read_calls(tracker, reading.routes)).await {
+                Ok(Ok(())) => Ok(tracker.take()),
                 Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
                     "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
                     self.socket.display()
@@ -91,16 +91,16 @@ impl HaproxyCounters {
     /// Does nothing if call counts have never been requested.
     pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
-            let ledger = &mut *self.call_tracker.lock().await;
-            if ledger.has_been_read() {
+            let tracker = &mut *self.call_tracker.lock().await;
+            if tracker.has_been_read() {
                 // Ignore the error: if it persists, the next regular reading reports it.
-                let _ = self.read_calls(ledger, routes).await;
+                let _ = self.read_calls(tracker, routes).await;
             }
         };
-        let _ = timeout(RELOAD_DELAY_MAX, collecting).await;
+        let _ = timeout(PRE_RELOAD_READ_TIMEOUT, collecting).await;
     }
 
-    async fn read_routes<'a>(
+    async fn read_proxy_routes<'a>(
         &self,
         session: &mut AdminSession,
         routes: &'a Routes,
@@ -115,7 +115,7 @@ impl HaproxyCounters {
     async fn read_traffic(&self, routes: &Routes, sum: &mut Traffic) -> Result<(), SocketError> {
         let mut session = AdminSession::open(&self.socket).await?;
         let table = session.send(SHOW_SERVER_STATS).await?;
-        let routes = self.read_routes(&mut session, routes).await?;
+        let routes = self.read_proxy_routes(&mut session, routes).await?;
         let sums = &mut *self.sums.lock().await;
         traffic::add_server_traffic(&table, |proxy| Some(routes.route_for(proxy)?.0), sums, sum);
         Ok(())
@@ -125,16 +125,17 @@ impl HaproxyCounters {
     /// only after the last response.
     async fn read_calls(
         &self,
-        ledger: &mut CallTracker,
+        tracker: &mut CallTracker,
         routes: &Routes,
     ) -> Result<(), SocketError> {
         let began = Instant::now();
         let mut session = AdminSession::open(&self.socket).await?;
         let worker = read_identity(&mut session).await?;
         let process = (worker.pid, worker.uptime);
-        let routes = self.read_routes(&mut session, routes).await?;
+        let routes = self.read_proxy_routes(&mut session, routes).await?;
         let is_few = self.has_pools && routes.pools.len() <= PER_POOL_QUERIES_MAX;
-        let is_partial = is_few && ledger.is_same_process(process) && ledger.pools == routes.pools;
+        let is_partial =
+            is_few && tracker.is_same_process(process) && tracker.pools == routes.pools;
         let mut tables = Vec::new();
         if is_partial {
             for pool in routes.pools.keys() {
@@ -147,8 +148,8 @@ impl HaproxyCounters {
         let proxies = tables
             .iter()
             .flat_map(|table| calls::parse_proxy_counts(table, worker.version, &route_of));
-        ledger.record_reading(process, began, proxies.collect(), is_partial);
-        ledger.pools = routes.pools;
+        tracker.record_reading(process, began, proxies.collect(), is_partial);
+        tracker.pools = routes.pools;
         Ok(())
     }
 }

@@ -101,10 +101,10 @@ impl HaproxyError {
             Self::Spawn(name, _) => with_missing_binary_fix(problem, name),
             Self::UnsupportedVersion(..) => problem
                 .fix("install a newer HAProxy, or use classic mode")
-                .run("SIDECAR_HAPROXY_MODE=classic"),
+                .with_command("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
                 .fix("add the address to a network interface")
-                .run(bind_address::missing_address_problem(*ip).command),
+                .with_command(bind_address::missing_address_problem(*ip).command),
             Self::Locked(_) | Self::Unmanaged(..) | Self::Files(..) | Self::StartFilesOutdated(_) => problem
                 .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
             Self::PortsUnavailable(_) => problem.fix("stop that program, or use other ServicePorts"),
@@ -138,10 +138,10 @@ pub fn with_missing_binary_fix(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
             .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
-            .run("sudo apt-get install haproxy"),
+            .with_command("sudo apt-get install haproxy"),
         _ => problem
             .fix("correct the path, or use the system's HAProxy")
-            .run("SIDECAR_HAPROXY_BINARY=haproxy"),
+            .with_command("SIDECAR_HAPROXY_BINARY=haproxy"),
     }
 }
 

@@ -131,8 +131,9 @@ impl TemplateCatalog {
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         let silent = snapshot.silent_instances();
-        let awaited = silent.filter(|record| !find_routed(&routed, record).addresses.is_empty());
-        for service in snapshot.services().chain(awaited) {
+        let silent_but_routed =
+            silent.filter(|record| !find_routed_instance(&routed, record).addresses.is_empty());
+        for service in snapshot.services().chain(silent_but_routed) {
             if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }
@@ -160,15 +161,15 @@ impl TemplateCatalog {
         // oldest instance does.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
-            let is_unrouted = find_routed(routed, record).addresses.is_empty();
+            let is_unrouted = find_routed_instance(routed, record).addresses.is_empty();
             (is_unrouted, record.created, key)
         };
         let reference = records.iter().min_by_key(|record| seniority(record))?;
-        let wanted = find_routed(routed, reference).addresses.keys();
+        let wanted = find_routed_instance(routed, reference).addresses.keys();
         let wanted: Vec<u16> = wanted.copied().collect();
         let mut fitting = Vec::new();
         for record in records {
-            let routed = find_routed(routed, record);
+            let routed = find_routed_instance(routed, record);
             if record.mode().is_none() {
                 self.record_omission(
                     record,
@@ -242,7 +243,10 @@ fn routed_instances(routes: &Routes) -> RoutedInstances<'_> {
     routed
 }
 
-fn find_routed<'r>(routed: &'r RoutedInstances<'r>, record: &'r Service) -> &'r RoutedInstance {
+fn find_routed_instance<'r>(
+    routed: &'r RoutedInstances<'r>,
+    record: &'r Service,
+) -> &'r RoutedInstance {
     static UNROUTED_INSTANCE: RoutedInstance = RoutedInstance {
         addresses: BTreeMap::new(),
         weight: None,

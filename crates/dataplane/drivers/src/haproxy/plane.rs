@@ -17,7 +17,7 @@ use super::{
     signals, syslog,
 };
 use proxy::plane::{
-    CheckSchedule, Counters, NextCheck, Plane, PlaneDetail, PlaneRunner, Report, ServedRoutes,
+    CheckSchedule, Counters, NextCheckTime, Plane, PlaneDetail, PlaneRunner, Report, ServedRoutes,
 };
 use sys::backoff::Backoff;
 
@@ -101,7 +101,7 @@ impl HaproxyPlane {
         }
     }
 
-    async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheck {
+    async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheckTime {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
             self.syslog_due = Instant::now() + SYSLOG_CHECK_INTERVAL;
@@ -133,7 +133,7 @@ impl HaproxyPlane {
 impl Plane for HaproxyPlane {
     const NAME: &'static str = "haproxy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         let is_same = |old: Arc<View>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates can also read the catalog's records, so in classic mode any catalog change
@@ -149,7 +149,7 @@ impl Plane for HaproxyPlane {
         self.reconcile(ReconcileScope::Change).await
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         self.reconcile(ReconcileScope::Whole).await
     }
 
@@ -192,7 +192,7 @@ impl Plane for HaproxyPlane {
             schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps running without an agent, so do not remove this host's
             // instances when the agent leaves.
-            schedule.follows_departure = false;
+            schedule.runs_while_leaving = false;
         }
         schedule
     }

@@ -73,11 +73,11 @@ impl HaproxyProcess {
     fn is_managed_haproxy(&self, pid: Pid, arguments: &[String]) -> bool {
         let config = &self.config;
         if config.mode == HaproxyMode::Runtime {
-            return option_path(arguments, "-C") == Some(&config.dir);
+            return path_after_option(arguments, "-C") == Some(&config.dir);
         }
         let mut paths = arguments.iter().map(Path::new);
         paths.any(|path| path == config.config_file || path == config.pid_file)
-            && has_name(pid, &config.binary)
+            && process_name_matches(pid, &config.binary)
     }
 
     /// Checks that `file` is a valid HAProxy configuration. A custom verify command is run with
@@ -86,7 +86,7 @@ impl HaproxyProcess {
         match &self.config.verify_command {
             Some(command) => {
                 let command = self
-                    .command_with_file(command, file)
+                    .substitute_config_path(command, file)
                     .unwrap_or_else(|| command.clone());
                 self.run_in_shell(&command).await
             }
@@ -141,14 +141,14 @@ pub(crate) fn command_line_of(pid: Pid) -> Vec<String> {
 }
 
 /// Returns the path that follows an option.
-pub(crate) fn option_path<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
+pub(crate) fn path_after_option<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path> {
     let index = arguments.iter().position(|argument| argument == name)?;
     arguments.get(index + 1).map(Path::new)
 }
 
 /// Whether a process's name matches the file name of `program`. The kernel keeps only 15 bytes of
 /// it.
-fn has_name(pid: Pid, program: &str) -> bool {
+fn process_name_matches(pid: Pid, program: &str) -> bool {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let program = program.rsplit('/').next().unwrap_or_default();
     name.trim_end().bytes().eq(program.bytes().take(15))
@@ -167,15 +167,15 @@ mod tests {
     use crate::haproxy::test_script;
 
     /// Test fixture: a script named `haproxy`, and the child processes that the test has started.
-    struct Processes {
+    struct FakeHaproxyProcesses {
         dir: tempfile::TempDir,
         children: Vec<Child>,
     }
 
-    impl Processes {
+    impl FakeHaproxyProcesses {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            test_script::haproxy(dir.path(), "#!/bin/sh\necho up\nread word\n");
+            test_script::write_fake_haproxy(dir.path(), "#!/bin/sh\necho up\nread word\n");
             let children = Vec::new();
             Self { dir, children }
         }
@@ -204,19 +204,19 @@ mod tests {
         fn process(&self) -> HaproxyProcess {
             HaproxyProcess::new(HaproxyConfig {
                 config_file: "/etc/a.cfg".into(),
-                ..test_script::config(self.dir.path())
+                ..test_script::classic_config(self.dir.path())
             })
         }
 
-        fn pids(&self, pids: &str) -> Vec<Pid> {
+        fn pids_with_pid_file(&self, pids_with_pid_file: &str) -> Vec<Pid> {
             let process = self.process();
-            fs::write(&process.config.pid_file, pids).unwrap();
+            fs::write(&process.config.pid_file, pids_with_pid_file).unwrap();
             assert_eq!(process.is_running(), Some(!process.pids().is_empty()));
             process.pids()
         }
     }
 
-    impl Drop for Processes {
+    impl Drop for FakeHaproxyProcesses {
         fn drop(&mut self) {
             for child in &mut self.children {
                 let _ = child.kill();
@@ -227,22 +227,22 @@ mod tests {
 
     #[test]
     fn only_haproxy_with_the_configured_file_counts_as_running() {
-        let mut processes = Processes::new();
+        let mut processes = FakeHaproxyProcesses::new();
 
         let own = processes.start_haproxy(&["-f", "/etc/a.cfg"]);
         let other_file = processes.start_haproxy(&["-f", "/etc/b.cfg"]);
         let foreign = processes.start("sh", &["-c", "echo up; read word", "/etc/a.cfg"]);
         let all = format!("{foreign}\n{other_file} {own}\n0 -1 x 99999999999\n");
         let own = Pid::from_raw(i32::try_from(own).unwrap()).unwrap();
-        assert_eq!(processes.pids(&all), [own]);
-        assert_eq!(processes.pids(&format!("{foreign}")), []);
-        assert_eq!(processes.pids(""), []);
-        assert_eq!(Processes::new().process().is_running(), None);
+        assert_eq!(processes.pids_with_pid_file(&all), [own]);
+        assert_eq!(processes.pids_with_pid_file(&format!("{foreign}")), []);
+        assert_eq!(processes.pids_with_pid_file(""), []);
+        assert_eq!(FakeHaproxyProcesses::new().process().is_running(), None);
     }
 
     #[test]
     fn zombie_does_not_count_as_running() {
-        let mut processes = Processes::new();
+        let mut processes = FakeHaproxyProcesses::new();
 
         let id = processes.start_haproxy(&["/etc/a.cfg"]);
         let child = processes.children.last_mut().unwrap();
@@ -251,6 +251,6 @@ mod tests {
         child.kill().unwrap();
         let pid = Pid::from_child(child);
         rustix::process::waitid(rustix::process::WaitId::Pid(pid), options).unwrap();
-        assert_eq!(processes.pids(&id.to_string()), []);
+        assert_eq!(processes.pids_with_pid_file(&id.to_string()), []);
     }
 }

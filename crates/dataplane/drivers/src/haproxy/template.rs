@@ -12,7 +12,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use gotemplate::{Functions, Parameter, Record, Template, Value};
+use gotemplate::{Functions, ParameterType, Record, Template, Value};
 use problem::shell_quote;
 
 use super::{capacity::ConnectionCapacity, instances::TemplateCatalog};
@@ -86,7 +86,7 @@ fn template_functions<'a>(
         catalog.services.get(name)
     };
     let places = Rc::new(InstanceAddresses::from_catalog(catalog));
-    let of_instance = [Parameter::String, Parameter::Object(GO_TYPE_NAME)];
+    let of_instance = [ParameterType::String, ParameterType::Object(GO_TYPE_NAME)];
     // Shell quoting is safe here, as HAProxy parses single quotes the same way.
     let socket = shell_quote(&settings.stats_socket.to_string_lossy());
     Functions::new()
@@ -105,14 +105,14 @@ fn template_functions<'a>(
             Ok(settings.has_keepalive_times.into())
         })
         .with("hasSyslog", &[], |_| Ok(settings.has_syslog.into()))
-        .with("getMode", &[Parameter::String], move |arguments| {
+        .with("getMode", &[ParameterType::String], move |arguments| {
             let mode = service(arguments).map_or("http", |service| match service.mode {
                 catalog::ProxyMode::Tcp => "tcp",
                 catalog::ProxyMode::Http | catalog::ProxyMode::Ws => "http",
             });
             Ok(mode.into())
         })
-        .with("getPorts", &[Parameter::String], move |arguments| {
+        .with("getPorts", &[ParameterType::String], move |arguments| {
             let ports = service(arguments)
                 .into_iter()
                 .flat_map(|service| &service.ports);
@@ -150,14 +150,14 @@ fn template_functions<'a>(
         })
         .with(
             "weightOf",
-            &[Parameter::Object(GO_TYPE_NAME)],
+            &[ParameterType::Object(GO_TYPE_NAME)],
             |arguments| {
                 let instance = arguments[0].downcast::<TemplateInstance>();
                 let weight = instance.map(|instance| instance.service().weight());
                 Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
             },
         )
-        .with("sanitizeName", &[Parameter::String], |arguments| {
+        .with("sanitizeName", &[ParameterType::String], |arguments| {
             Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
         })
 }

@@ -16,7 +16,7 @@ use proxy::plane::PlaneRunner;
 /// The script is copied into place by the `install` command. If this process opened it for writing,
 /// a child started by another test could inherit the descriptor for a moment, and the system
 /// refuses to execute a file that is open for writing.
-pub(super) fn haproxy(dir: &Path, text: &str) -> PathBuf {
+pub(super) fn write_fake_haproxy(dir: &Path, text: &str) -> PathBuf {
     let (draft, script) = (dir.join("draft"), dir.join("haproxy"));
     fs::write(&draft, text).unwrap();
     let mut install = Command::new("install");
@@ -26,7 +26,7 @@ pub(super) fn haproxy(dir: &Path, text: &str) -> PathBuf {
 }
 
 /// Settings of classic mode with commands that always succeed.
-pub(super) fn config(dir: &Path) -> HaproxyConfig {
+pub(super) fn classic_config(dir: &Path) -> HaproxyConfig {
     HaproxyConfig {
         mode: HaproxyMode::Classic,
         template_file: None,
@@ -49,7 +49,7 @@ pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
     HaproxyConfig {
         mode: HaproxyMode::Runtime,
         binary: binary.to_owned(),
-        ..config(dir)
+        ..classic_config(dir)
     }
 }
 

@@ -56,7 +56,7 @@ const PROGRAM_NAMES: [&str; 9] = [
 const FULL_MAPS_MEMLOCK_KIB: u64 = 64 * 1024;
 /// Factor by which the BPF maps shrink if `RLIMIT_MEMLOCK` is below `FULL_MAPS_MEMLOCK_KIB`. The
 /// maps of two versions then fit into 8 MiB.
-const SMALL_MAPS_DIVISOR: u32 = 8;
+const LOW_MEMLOCK_MAP_DIVISOR: u32 = 8;
 const BPF_FS_PATH: &str = "/sys/fs/bpf";
 /// File system type numbers of bpffs and cgroup v2, from `linux/magic.h`.
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
@@ -85,7 +85,7 @@ impl BpfAttachment {
         check_write_access()?;
         let version = [BPF_OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
         let version = format!("{:016x}", xxh3_64(&version));
-        let directory = base_directory(settings.gossip_port)?.join(version);
+        let directory = pin_base_directory(settings.gossip_port)?.join(version);
         if !has_all_pins(&directory) {
             let earlier = version_directories(&directory)
                 .find_map(|other| MapData::from_pin(other.join(SOCKETS_MAP)).ok());
@@ -155,7 +155,7 @@ pub fn detach(gossip_port: u16) {
 /// # Errors
 /// If they stay attached.
 pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
-    let directory = base_directory(gossip_port).ok();
+    let directory = pin_base_directory(gossip_port).ok();
     let Some(directory) = directory.filter(|directory| directory.exists()) else {
         return Ok(());
     };
@@ -166,7 +166,7 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
                 "{path}: {error}; they send clients to outdated endpoints"
             ))
             .fix("remove them on the host")
-            .run(format!("sudo rm -r {path}"))
+            .with_command(format!("sudo rm -r {path}"))
     })?;
     masquerade::remove(gossip_port);
     info!("detached the kernel's BPF programs");
@@ -175,14 +175,14 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
 
 /// Returns a warning if an earlier agent seems to have left programs that this process cannot see,
 /// as in a container without the host's BPF file system.
-pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
+pub fn leftover_programs_warning(gossip_port: u16) -> Option<Problem> {
     if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC)
         || !masquerade::table_exists(gossip_port)
     {
         return None;
     }
     let (directory, table) = (
-        base_directory(gossip_port).ok()?,
+        pin_base_directory(gossip_port).ok()?,
         masquerade::masquerade_table_name(gossip_port),
     );
     let problem = Problem::warning(
@@ -201,7 +201,7 @@ pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
         problem
             .because(cause)
             .fix("remove both on the host")
-            .run(command),
+            .with_command(command),
     )
 }
 
@@ -246,7 +246,7 @@ fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelErro
 fn load_programs(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
     raise_memlock_limit();
     let is_small = memlock_limit_kib().is_some_and(|limit| limit < FULL_MAPS_MEMLOCK_KIB);
-    let divisor = if is_small { SMALL_MAPS_DIVISOR } else { 1 };
+    let divisor = if is_small { LOW_MEMLOCK_MAP_DIVISOR } else { 1 };
     let ip = ip_bytes(bind);
     let mut loader = EbpfLoader::new();
     loader.override_global("bind_ip", &ip, true);
@@ -276,7 +276,7 @@ fn remove_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the directory in which this agent pins all versions of its programs.
-fn base_directory(gossip_port: u16) -> io::Result<PathBuf> {
+fn pin_base_directory(gossip_port: u16) -> io::Result<PathBuf> {
     let namespace = fs::read_link("/proc/self/ns/net")?;
     // The link's target looks like `net:[4026531840]`.
     let namespace = namespace.to_string_lossy();

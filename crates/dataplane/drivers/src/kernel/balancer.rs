@@ -23,7 +23,7 @@ use super::{
     tables::BpfMaps,
 };
 use net::{
-    interfaces::{interfaces, source_towards},
+    interfaces::{interfaces, source_address_for},
     linux::{rtnetlink, sock_diag},
 };
 use proxy::bpf::KernelError;
@@ -109,9 +109,9 @@ impl Balancer {
             }
             let ports = self.pending.iter().filter(|port| port.0 == protocol);
             let ports: Vec<PortKey> = ports.copied().collect();
-            let unlistened = self.endpoints_without_acceptor(protocol, &ports);
+            let without_acceptor = self.endpoints_without_acceptor(protocol, &ports);
             for port in ports {
-                let service = self.evaluate_port(port, &unlistened, &snapshot.hostname);
+                let service = self.evaluate_port(port, &without_acceptor, &snapshot.hostname);
                 self.replace_service(port, service);
             }
         }
@@ -140,8 +140,9 @@ impl Balancer {
             self.local_addresses = own;
         }
         let ineligible = self.ineligible.iter();
-        let unlistened = ineligible.filter(|(_, reason)| **reason == IneligibleReason::Unlistened);
-        self.pending.extend(unlistened.map(|(port, _)| *port));
+        let without_acceptor =
+            ineligible.filter(|(_, reason)| **reason == IneligibleReason::NoAcceptor);
+        self.pending.extend(without_acceptor.map(|(port, _)| *port));
         self.removed_endpoints.expire(Instant::now());
         self.update_masquerade();
     }
@@ -191,13 +192,15 @@ impl Balancer {
     ) -> BTreeSet<SocketAddr> {
         let mut new = BTreeSet::new();
         for port in ports {
-            let turns = self.services.get(port).map(|service| &service.schedule);
+            let schedule = self.services.get(port).map(|service| &service.schedule);
             let route = self.tcp_mode_route(*port).into_iter();
             let endpoints = route.flat_map(|route| &route.endpoints);
             let addresses = endpoints.map(|endpoint| endpoint.address);
             let local = addresses.filter(|address| self.local_addresses.contains(&address.ip()));
             new.extend(
-                local.filter(|address| !turns.is_some_and(|turns| turns.contains(*address))),
+                local.filter(|address| {
+                    !schedule.is_some_and(|schedule| schedule.contains(*address))
+                }),
             );
         }
         sock_diag::addresses_without_acceptor(protocol, new).unwrap_or_else(|error| {
@@ -211,15 +214,16 @@ impl Balancer {
     fn evaluate_port(
         &mut self,
         port: PortKey,
-        unlistened: &BTreeSet<SocketAddr>,
+        without_acceptor: &BTreeSet<SocketAddr>,
         hostname: &str,
     ) -> Option<KernelService> {
         self.ineligible.remove(&port);
         let route = self.tcp_mode_route(port)?.clone();
         let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
-        let weights = eligibility::weighted_endpoints(bind, port.1, reserved, unlistened, &route);
+        let weights =
+            eligibility::weighted_endpoints(bind, port.1, reserved, without_acceptor, &route);
         let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
-        let turns = RoundRobin::new(&weights.ok()?);
+        let schedule = RoundRobin::new(&weights.ok()?);
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.local_addresses.contains(&ip) {
@@ -233,7 +237,7 @@ impl Balancer {
         });
         Some(KernelService {
             route,
-            schedule: turns,
+            schedule,
             is_host_only,
         })
     }
@@ -278,7 +282,7 @@ fn own_addresses() -> Option<BTreeSet<IpAddr>> {
 /// Whether this host reaches `ip` through a bridge interface. Containers on other bridges cannot
 /// reach such an address, because Docker drops packets between its bridges.
 fn is_behind_bridge(ip: IpAddr) -> bool {
-    source_towards(ip).is_some_and(|source| {
+    source_address_for(ip).is_some_and(|source| {
         let mut all = interfaces().into_iter();
         all.any(|interface| interface.kind == "bridge" && interface.addresses.contains(&source))
     })

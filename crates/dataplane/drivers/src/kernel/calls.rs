@@ -137,7 +137,11 @@ impl CounterReader {
         let instances = increases.filter_map(|(key, total)| {
             let (port, address) = decode_endpoint(&key);
             Some(InstanceCallCounts {
-                name: InstanceName::between_readings([&self.routes, routes], port, address)?,
+                name: InstanceName::at_address_across_readings(
+                    [&self.routes, routes],
+                    port,
+                    address,
+                )?,
                 total,
                 is_unobserved: true,
                 ..InstanceCallCounts::default()

@@ -40,7 +40,7 @@ const SK_DIAG_BPF_STORAGE: u16 = 1;
 const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
 
 /// Whether the kernel has `CONFIG_INET_DIAG_DESTROY`. Closes a socket of this process to find out.
-pub(super) fn is_supported() -> bool {
+pub(super) fn can_destroy_sockets() -> bool {
     let close_own = || {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         sock_diag::destroy_listener(listener.local_addr()?)
@@ -118,7 +118,7 @@ type SocketIdentity = (u8, SocketId);
 /// with the endpoint that it is connected to.
 fn list_redirected_sockets(
     sockets: &MapData,
-    mut take: impl FnMut(ServiceEndpoint, SocketIdentity),
+    mut on_socket: impl FnMut(ServiceEndpoint, SocketIdentity),
 ) -> io::Result<()> {
     let mut attributes = Vec::new();
     let map = sockets.fd().as_fd().as_raw_fd();
@@ -127,7 +127,7 @@ fn list_redirected_sockets(
     });
     let listed = sock_diag::list_sockets(CONNECTED_TCP_SOCKETS, &attributes, |message| {
         if let Some((endpoint, socket)) = parse_redirected_socket(message) {
-            take(endpoint, socket);
+            on_socket(endpoint, socket);
         }
     });
     listed.map_err(io::Error::other)

@@ -20,7 +20,7 @@ use super::{
 };
 use proxy::{
     bpf::KernelError,
-    plane::{CheckSchedule, Counters, NextCheck, Plane, PlaneDetail, Report, ServedRoutes},
+    plane::{CheckSchedule, Counters, NextCheckTime, Plane, PlaneDetail, Report, ServedRoutes},
 };
 use routes::View;
 
@@ -28,7 +28,7 @@ use routes::View;
 const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Retry delay after the kernel has rejected the BPF programs. Other reasons for a failed attach
 /// are cheap to test, so they are retried at every periodic check.
-const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
+const BPF_LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The kernel data plane.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl KernelPlane {
         }
         info!("the kernel connects the programs of this host directly to instances");
         self.status.mechanism = Mechanism::Sockets;
-        self.status.cannot_close = !closing::is_supported();
+        self.status.cannot_close = !closing::can_destroy_sockets();
         self.update(view);
         if let Some(balancer) = &self.balancer {
             balancer.attachment.detach_other_versions();
@@ -90,7 +90,7 @@ impl KernelPlane {
     /// Leaves all services to the built-in proxy.
     fn fall_back_to_builtin(&mut self, error: &KernelError) {
         if error.is_loader_error() {
-            self.attach_due = Instant::now() + LOAD_RETRY_DELAY;
+            self.attach_due = Instant::now() + BPF_LOAD_RETRY_DELAY;
         }
         if self.status.state != KernelState::Unusable {
             // Detach the programs of an earlier agent, which would keep using their last endpoints.
@@ -136,7 +136,7 @@ impl KernelPlane {
         let lost = self.host_probe.try_join_next().and_then(Result::ok);
         let removed_endpoints = &mut balancer.removed_endpoints;
         removed_endpoints.record_local_addresses(&view.host);
-        removed_endpoints.recheck(&view.catalog, &lost.unwrap_or_default(), began);
+        removed_endpoints.mark_dead_endpoints(&view.catalog, &lost.unwrap_or_default(), began);
         status.dead_endpoints = removed_endpoints.dead_count();
         if self.closing.as_ref().is_none_or(JoinHandle::is_finished) {
             let dead = removed_endpoints.take_endpoints_to_close();
@@ -153,7 +153,7 @@ impl KernelPlane {
 impl Plane for KernelPlane {
     const NAME: &'static str = "kernel";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         match self.view.replace(view.clone()) {
             None => self.attach(view).await,
             Some(_) => self.update(view),
@@ -161,7 +161,7 @@ impl Plane for KernelPlane {
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         let (view, now) = (self.view.clone()?, Instant::now());
         let is_lost = |balancer: &mut Balancer| !balancer.attachment.is_intact();
         if let Some(lost) = self.balancer.take_if(is_lost) {
@@ -226,7 +226,7 @@ impl Plane for KernelPlane {
     /// Leaving is no reason to close open connections.
     fn schedule(&self) -> CheckSchedule {
         CheckSchedule {
-            follows_departure: false,
+            runs_while_leaving: false,
             ..CheckSchedule::default()
         }
     }

@@ -14,14 +14,14 @@ pub(super) enum IneligibleReason {
     /// An endpoint's address family differs from the bind address's, and a socket cannot switch
     /// families.
     #[error("an endpoint has another address family than the bind address")]
-    Family,
+    AddressFamilyMismatch,
     /// An endpoint has a loopback or link-local address, whose packets cannot leave the host.
     #[error("an endpoint has a loopback or link-local address")]
-    Scope,
+    NonRoutableAddress,
     /// An endpoint is itself a service port at the bind address. That would need a second redirect,
     /// but the BPF programs redirect a connection only once.
     #[error("an endpoint is another service of this proxy")]
-    Chained,
+    ChainedService,
     /// An instance has no published port, or is reached through a tunnel. The kernel cannot use
     /// tunnels, and Docker isolates containers on different networks.
     #[error("an instance has no published port, or is reached through a tunnel")]
@@ -29,10 +29,10 @@ pub(super) enum IneligibleReason {
     /// The service has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`. The kernel cannot
     /// honour those, as it tracks neither clients nor their open connections.
     #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
-    Balancing,
+    BalancingLabel,
     /// The instances' host does not respond, and the kernel cannot make clients wait for it.
     #[error("the host of its instances does not respond")]
-    Silent,
+    UnresponsiveHost,
     /// The ServicePort is one of the agent's own ports, which must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
@@ -42,7 +42,7 @@ pub(super) enum IneligibleReason {
         "no process accepts connections at an endpoint on this host, so another program may \
          translate its address"
     )]
-    Unlistened,
+    NoAcceptor,
 }
 
 /// Returns the reason why the kernel can serve nothing at this bind address; `None` if it can.
@@ -64,7 +64,7 @@ pub(super) fn weighted_endpoints(
     bind: IpAddr,
     port: u16,
     reserved: &[u16],
-    unlistened: &BTreeSet<SocketAddr>,
+    without_acceptor: &BTreeSet<SocketAddr>,
     route: &Route,
 ) -> Result<BTreeMap<SocketAddr, u8>, IneligibleReason> {
     if reserved.contains(&port) {
@@ -74,10 +74,10 @@ pub(super) fn weighted_endpoints(
         return Err(IneligibleReason::Private);
     }
     if route.balancing.is_some() {
-        return Err(IneligibleReason::Balancing);
+        return Err(IneligibleReason::BalancingLabel);
     }
     if !route.silent.is_empty() {
-        return Err(IneligibleReason::Silent);
+        return Err(IneligibleReason::UnresponsiveHost);
     }
     let mut weights = BTreeMap::<_, u8>::new();
     for endpoint in &route.endpoints {
@@ -86,22 +86,22 @@ pub(super) fn weighted_endpoints(
             continue;
         }
         if address.ip() == bind {
-            return Err(IneligibleReason::Chained);
+            return Err(IneligibleReason::ChainedService);
         }
         if address.is_ipv4() != bind.is_ipv4() {
-            return Err(IneligibleReason::Family);
+            return Err(IneligibleReason::AddressFamilyMismatch);
         }
         if is_non_routable(address.ip()) {
-            return Err(IneligibleReason::Scope);
+            return Err(IneligibleReason::NonRoutableAddress);
         }
-        if unlistened.contains(&address) {
-            return Err(IneligibleReason::Unlistened);
+        if without_acceptor.contains(&address) {
+            return Err(IneligibleReason::NoAcceptor);
         }
         let weight = weights.entry(address).or_default();
         *weight = endpoint.weight.max(*weight);
     }
     if weights.is_empty() {
-        return Err(IneligibleReason::Chained);
+        return Err(IneligibleReason::ChainedService);
     }
     Ok(weights)
 }
@@ -129,9 +129,9 @@ mod tests {
     }
 
     fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
-        let unlistened = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
+        let without_acceptor = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
-        Ok(weighted_endpoints(bind, 10_000, &[7777], &unlistened, &route(addresses))?.len())
+        Ok(weighted_endpoints(bind, 10_000, &[7777], &without_acceptor, &route(addresses))?.len())
     }
 
     #[test]
@@ -147,12 +147,12 @@ mod tests {
         ];
         assert_eq!(decide(v4, &twice), Ok(1));
         for (address, left) in [
-            ("[fd00::1]:80", IneligibleReason::Family),
-            ("127.0.0.1:80", IneligibleReason::Scope),
-            ("169.254.1.1:80", IneligibleReason::Scope),
-            ("192.168.168.168:10001", IneligibleReason::Chained),
-            ("192.168.168.168:10000", IneligibleReason::Chained),
-            ("10.0.0.9:80", IneligibleReason::Unlistened),
+            ("[fd00::1]:80", IneligibleReason::AddressFamilyMismatch),
+            ("127.0.0.1:80", IneligibleReason::NonRoutableAddress),
+            ("169.254.1.1:80", IneligibleReason::NonRoutableAddress),
+            ("192.168.168.168:10001", IneligibleReason::ChainedService),
+            ("192.168.168.168:10000", IneligibleReason::ChainedService),
+            ("10.0.0.9:80", IneligibleReason::NoAcceptor),
         ] {
             assert_eq!(decide(v4, &[(address, 1)]), Err(left), "{address}");
         }

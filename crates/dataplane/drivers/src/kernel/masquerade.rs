@@ -20,11 +20,12 @@ use tracing::debug;
 use net::linux::nft::{
     batch::Batch,
     expressions::{
-        META_FAMILY, META_INPUT_KIND, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER,
+        META_FAMILY, META_INPUT_INTERFACE_KIND, NFT_PAYLOAD_NETWORK_HEADER,
+        NFT_PAYLOAD_TRANSPORT_HEADER,
     },
     managed_table::ManagedTable,
     socket::NftConnection,
-    table::{Ruleset, encode_socket_address, read_rules, remove_table},
+    table::{TableSpec, encode_socket_address, read_rules, remove_table},
 };
 use proxy::nft::table_names::table_name;
 
@@ -49,7 +50,7 @@ impl Masquerade {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let table = masquerade_table_name(gossip_port);
         Self {
-            table: ManagedTable::new(Ruleset { table, bind }, ENDPOINT_SET_NAME, write_rules),
+            table: ManagedTable::new(TableSpec { table, bind }, ENDPOINT_SET_NAME, write_rules),
             bind,
         }
     }
@@ -69,7 +70,7 @@ impl Masquerade {
 }
 
 /// Writes the rules of the table.
-fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
+fn write_rules(ruleset: &TableSpec, batch: &mut Batch) {
     ruleset.add_chain(batch, CHAIN_NAME, "nat", 4, 90);
     ruleset.add_set(
         batch,
@@ -82,7 +83,7 @@ fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
         ruleset.add_rule(batch, CHAIN_NAME, RULE_COMMENT, &|rule| {
             // Match on the kind of the input interface. Packets that this host sends itself have no
             // input interface, so they never match.
-            rule.load_meta(META_INPUT_KIND).equals(kind);
+            rule.load_meta(META_INPUT_INTERFACE_KIND).equals(kind);
             rule.load_meta(META_FAMILY).equals(&[ruleset.family()]);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
                 .load_payload_into(

@@ -48,7 +48,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach, hidden_programs_warning, try_detach},
+    attachment::{can_detach, check_requirements, detach, leftover_programs_warning, try_detach},
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{

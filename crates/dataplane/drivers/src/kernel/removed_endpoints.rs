@@ -21,7 +21,7 @@ const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 const DEAD_ENDPOINTS_MAX: usize = 8192;
 /// How many times the connections to a dead endpoint are closed. The second round catches
 /// connections that were still being opened when the endpoint died.
-const CLOSE_ROUNDS: u8 = 2;
+const CONNECTION_CLOSE_PASSES: u8 = 2;
 
 /// Identifies an endpoint: the protocol and ServicePort of its route, and its address.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
@@ -62,7 +62,7 @@ impl RemovedEndpoints {
         [address].into_iter().chain(advertised)
     }
 
-    /// Adds an endpoint that has left its route. It lingers until [`Self::recheck`] finds that
+    /// Adds an endpoint that has left its route. It lingers until [`Self::mark_dead_endpoints`] finds that
     /// `instance` is gone.
     pub(super) fn add(&mut self, endpoint: ServiceEndpoint, instance: InstanceKey) {
         self.lingering.insert(endpoint, instance);
@@ -97,12 +97,17 @@ impl RemovedEndpoints {
 
     /// Marks removed endpoints as dead if their instance is gone, or if they are on one of the
     /// `lost_hosts`.
-    pub fn recheck(&mut self, snapshot: &Snapshot, lost_hosts: &BTreeSet<IpAddr>, now: Instant) {
+    pub fn mark_dead_endpoints(
+        &mut self,
+        snapshot: &Snapshot,
+        lost_hosts: &BTreeSet<IpAddr>,
+        now: Instant,
+    ) {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip())
                 || !self
                     .catalog_addresses(*address)
-                    .any(|at| should_linger(snapshot, instance, at))
+                    .any(|at| should_keep_connections(snapshot, instance, at))
         });
         for endpoint in ended.map(|(endpoint, _)| *endpoint).collect::<Vec<_>>() {
             self.mark_dead(endpoint, now);
@@ -153,7 +158,7 @@ impl RemovedEndpoints {
     fn mark_dead(&mut self, endpoint: ServiceEndpoint, now: Instant) {
         self.lingering.remove(&endpoint);
         self.dead.insert(endpoint, now);
-        self.closings.insert(endpoint, CLOSE_ROUNDS);
+        self.closings.insert(endpoint, CONNECTION_CLOSE_PASSES);
     }
 }
 
@@ -170,7 +175,11 @@ fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
 
 /// Whether connections to an endpoint that has left its route should stay open. They always do if
 /// its host has no agent, as nothing could then report that the instance has stopped.
-fn should_linger(snapshot: &Snapshot, (hostname, id): &InstanceKey, address: SocketAddr) -> bool {
+fn should_keep_connections(
+    snapshot: &Snapshot,
+    (hostname, id): &InstanceKey,
+    address: SocketAddr,
+) -> bool {
     let service = snapshot.service(hostname, id);
     !has_agent(snapshot, hostname)
         || service.is_some_and(|service| {

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 /// Maximum number of slots per round-robin cycle, unless there are more endpoints. Weights that
 /// need more are rounded.
-const SLOTS_MAX: u64 = 1024;
+const SLOTS_PER_CYCLE_MAX: u64 = 1024;
 
 /// The weighted round-robin cycle of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl RoundRobin {
             .iter()
             .flat_map(|(address, weight)| {
                 // Spread the slots of each endpoint evenly over the cycle.
-                (0..*weight).map(move |turn| (((2 * turn + 1) << 32) / weight, *address))
+                (0..*weight).map(move |slot| (((2 * slot + 1) << 32) / weight, *address))
             })
             .collect();
         order.sort_unstable();
@@ -58,8 +58,8 @@ fn reduce_weights(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u6
     weights
         .map(|(address, weight)| {
             let weight = u64::from(*weight) / divisor;
-            let weight = if total > SLOTS_MAX {
-                (weight * SLOTS_MAX + total / 2) / total
+            let weight = if total > SLOTS_PER_CYCLE_MAX {
+                (weight * SLOTS_PER_CYCLE_MAX + total / 2) / total
             } else {
                 weight
             };
@@ -104,6 +104,6 @@ mod tests {
         let included = std::collections::BTreeSet::from_iter(&turns.order);
         assert_eq!(included.len(), weights.len());
         let last = SocketAddr::from(([10, 0, 0, 40], 80));
-        assert_eq!(turns.order.iter().filter(|turn| **turn == last).count(), 1);
+        assert_eq!(turns.order.iter().filter(|slot| **slot == last).count(), 1);
     }
 }

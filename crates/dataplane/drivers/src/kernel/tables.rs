@@ -24,7 +24,7 @@ use routes::PortKey;
 
 /// Names of the maps in `program.c`.
 const SERVICES_MAP: &str = "services";
-const SLOTS_MAP: &str = "turns";
+const ROUND_ROBIN_SLOTS_MAP: &str = "turns";
 pub(super) const ENDPOINTS_MAP: &str = "endpoints";
 pub(super) const SOCKETS_MAP: &str = "sockets";
 pub(super) const CALLS_MAP: &str = "calls";
@@ -34,17 +34,17 @@ const OPEN_CALLS_MAP: &str = "open_calls";
 /// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
 /// the rest of an entry when it is used.
 const SERVICES_MAX: u32 = 16_384;
-const SLOTS_MAX: u32 = 131_072;
+const ROUND_ROBIN_SLOTS_MAX: u32 = 131_072;
 const ENDPOINTS_MAX: u32 = 65_536;
-const CALLS_MAX: u32 = 8192;
+const CALL_COUNTERS_MAX: u32 = 8192;
 /// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
 /// sockets.
 pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
     (SERVICES_MAP, Some(SERVICES_MAX)),
-    (SLOTS_MAP, Some(SLOTS_MAX)),
+    (ROUND_ROBIN_SLOTS_MAP, Some(ROUND_ROBIN_SLOTS_MAX)),
     (ENDPOINTS_MAP, Some(ENDPOINTS_MAX)),
     (SOCKETS_MAP, None),
-    (CALLS_MAP, Some(CALLS_MAX)),
+    (CALLS_MAP, Some(CALL_COUNTERS_MAX)),
     (OVERFLOW_CALLS_MAP, Some(SERVICES_MAX)),
     (OPEN_CALLS_MAP, None),
 ];
@@ -128,7 +128,7 @@ impl BpfMaps {
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut tables = Self {
             services: Box::new(open(directory.join(SERVICES_MAP))?),
-            slots: Box::new(open(directory.join(SLOTS_MAP))?),
+            slots: Box::new(open(directory.join(ROUND_ROBIN_SLOTS_MAP))?),
             endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             written: BTreeMap::new(),
             generation: 0,
@@ -142,11 +142,11 @@ impl BpfMaps {
         let mut current = BTreeSet::new();
         for key in self.services.keys()? {
             let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
-            let turns = (0..count).map_while(|number| {
+            let slot_endpoints = (0..count).map_while(|number| {
                 let endpoint = self.slots.get(&slot_key(generation, number)).ok()?;
                 Some(decode_endpoint(&endpoint).1)
             });
-            let order = turns.collect();
+            let order = slot_endpoints.collect();
             let service = WrittenService {
                 generation,
                 order,
@@ -216,7 +216,7 @@ impl BpfMaps {
             is_host_only,
         };
         if let Some(before) = self.written.insert(port, service) {
-            self.retire_generation(port, before)?;
+            self.clean_up_replaced_service(port, before)?;
         }
         Ok(true)
     }
@@ -254,14 +254,18 @@ impl BpfMaps {
             ignore_missing(self.services.remove(&service_key(port)))?;
         }
         match self.written.remove(&port) {
-            Some(before) => self.retire_generation(port, before),
+            Some(before) => self.clean_up_replaced_service(port, before),
             None => Ok(()),
         }
     }
 
     /// Removes the endpoints that a service no longer has. Its old slots are only queued for
     /// removal, as BPF programs may still read them.
-    fn retire_generation(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
+    fn clean_up_replaced_service(
+        &mut self,
+        port: PortKey,
+        before: WrittenService,
+    ) -> Result<(), MapError> {
         self.retired
             .push_back((Instant::now(), before.generation, before.order.len()));
         let current = self.written.get(&port);
@@ -344,14 +348,14 @@ pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
     (protocol, u16::from_ne_bytes([key[0], key[1]]))
 }
 
-fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceValue {
-    let turns = u32::try_from(turns).unwrap_or(u32::MAX);
+fn encode_service(generation: u64, slot_count: usize, is_host_only: bool) -> ServiceValue {
+    let slot_count = u32::try_from(slot_count).unwrap_or(u32::MAX);
     // Start each generation at a different slot. Otherwise a service that changes often would send
     // most connections to its first endpoint.
-    let next = generation as u32 % turns.max(1);
+    let next = generation as u32 % slot_count.max(1);
     let mut value = [0; 24];
     value[..8].copy_from_slice(&generation.to_ne_bytes());
-    value[8..12].copy_from_slice(&turns.to_ne_bytes());
+    value[8..12].copy_from_slice(&slot_count.to_ne_bytes());
     value[12..16].copy_from_slice(&next.to_ne_bytes());
     value[HOST_ONLY_OFFSET] = is_host_only.into();
     value
@@ -359,13 +363,13 @@ fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceV
 
 /// Inverse of [`encode_service`].
 fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
-    let (mut generation, mut turns) = ([0; 8], [0; 4]);
+    let (mut generation, mut slot_count) = ([0; 8], [0; 4]);
     generation.copy_from_slice(&value[..8]);
-    turns.copy_from_slice(&value[8..12]);
-    let turns = usize::try_from(u32::from_ne_bytes(turns)).unwrap_or_default();
+    slot_count.copy_from_slice(&value[8..12]);
+    let slot_count = usize::try_from(u32::from_ne_bytes(slot_count)).unwrap_or_default();
     (
         u64::from_ne_bytes(generation),
-        turns,
+        slot_count,
         value[HOST_ONLY_OFFSET] != 0,
     )
 }

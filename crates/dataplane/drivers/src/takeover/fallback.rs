@@ -7,14 +7,14 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::LocalHost;
-use routes::{Intake, PortMap, PortPlacement, Route, Routes, View};
+use routes::{InterceptionMode, PortMap, PortPlacement, Route, Routes, View};
 use tokio::{sync::watch, time::timeout};
 
 use super::PORT_HANDOVER_OVERLAP;
 use crate::kinds::BuiltinPorts;
 use proxy::{
     builtin::BuiltinPlane,
-    plane::{Counters, NextCheck, Plane, PlaneRunner, PreviousProxy, Report},
+    plane::{Counters, NextCheckTime, Plane, PlaneRunner, PreviousProxy, Report},
 };
 
 /// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
@@ -26,11 +26,17 @@ const BUILTIN_PROXY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The built-in proxy needs these routes because it may still have connections on their ports, or
 /// may be holding a port for a service that is expected back.
-fn without_port_binding(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
-    let redirected = PortPlacement::builtin(Intake::Redirected);
-    let placement = match (lent, route.placement.preferred_interception()) {
-        (Some(Intake::Steered), Some(Intake::Steered)) => route.placement,
-        (Some(_), Some(Intake::Steered)) if host.can_redirect => redirected.with_steering(),
+fn without_port_binding(
+    route: &Route,
+    retained_mode: Option<InterceptionMode>,
+    host: &LocalHost,
+) -> Arc<Route> {
+    let redirected = PortPlacement::builtin(InterceptionMode::Redirected);
+    let placement = match (retained_mode, route.placement.preferred_interception()) {
+        (Some(InterceptionMode::Steered), Some(InterceptionMode::Steered)) => route.placement,
+        (Some(_), Some(InterceptionMode::Steered)) if host.can_redirect => {
+            redirected.with_bpf_steering()
+        }
         (Some(_), _) if host.can_redirect => redirected,
         _ => PortPlacement::External,
     };
@@ -82,7 +88,7 @@ impl<P: Plane> FallbackPlane<P> {
     }
 
     /// Sends the built-in proxy those of the newest routes that it has to serve or keep track of.
-    async fn send_routes(&mut self) -> NextCheck {
+    async fn send_routes(&mut self) -> NextCheckTime {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();
         let mut routes = self.ports.select_routes(&view.routes);
@@ -98,7 +104,11 @@ impl<P: Plane> FallbackPlane<P> {
             let own = routes.by_port.get(&port).cloned();
             let other = || {
                 route.map(|route| {
-                    without_port_binding(route, predecessor.retained_port_mode(port), &view.host)
+                    without_port_binding(
+                        route,
+                        predecessor.held_port_interception(port),
+                        &view.host,
+                    )
                 })
             };
             match own.or_else(other) {
@@ -119,7 +129,7 @@ impl<P: Plane> FallbackPlane<P> {
 impl<P: Plane> Plane for FallbackPlane<P> {
     const NAME: &'static str = P::NAME;
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         if self.routes_version() == view.routes.number {
             return None;
         }
@@ -127,7 +137,7 @@ impl<P: Plane> Plane for FallbackPlane<P> {
         self.send_routes().await
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         if self.is_outdated {
             self.send_routes().await;
         }
@@ -162,7 +172,7 @@ impl<P: Plane> Plane for FallbackPlane<P> {
         report
     }
 
-    async fn wait_for_event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheckTime {
         tokio::select! {
             requested = self.proxy.wait_for_event() => requested,
             Ok(()) = self.predecessor_rx.changed() => {
@@ -176,7 +186,7 @@ impl<P: Plane> Plane for FallbackPlane<P> {
 /// Returns the route channel for HAProxy or Envoy, and the task that forwards route updates into
 /// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
 /// it. The proxy can serve the port without binding it, so the port is never left unserved.
-pub fn delay_routes_until_builtin_applies(
+pub fn delay_routes_for_builtin_proxy(
     planes: &PlaneRunner,
 ) -> (PlaneRunner, impl Future<Output = Option<()>> + use<>) {
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
@@ -227,7 +237,7 @@ fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
     };
     let mut routes = new.by_port.iter().filter(|_| old.number != new.number);
     routes.any(|(port, route)| {
-        route.placement.fallback_interception() == Some(Intake::Redirected)
+        route.placement.fallback_interception() == Some(InterceptionMode::Redirected)
             && (old.number == 0 || was_direct(port))
     })
 }
@@ -245,12 +255,12 @@ mod tests {
 
     #[test]
     fn lent_port_leaves_its_number_to_the_other_proxy() {
-        use Intake::{Direct, Redirected, Steered};
+        use InterceptionMode::{Direct, Redirected, Steered};
         let (direct, redirected) = (PortPlacement::default(), PortPlacement::builtin(Redirected));
-        let steered = direct.with_steering();
-        for (placement, lent, can_redirect, expected) in [
+        let steered = direct.with_bpf_steering();
+        for (placement, retained_mode, can_redirect, expected) in [
             (steered, Some(Steered), false, steered),
-            (steered, Some(Direct), true, redirected.with_steering()),
+            (steered, Some(Direct), true, redirected.with_bpf_steering()),
             (direct, Some(Steered), true, redirected),
             (steered, Some(Direct), false, PortPlacement::External),
             (steered, None, true, PortPlacement::External),
@@ -264,9 +274,9 @@ mod tests {
                 ..LocalHost::default()
             };
             assert_eq!(
-                without_port_binding(&route, lent, &host).placement,
+                without_port_binding(&route, retained_mode, &host).placement,
                 expected,
-                "{placement:?} {lent:?}"
+                "{placement:?} {retained_mode:?}"
             );
         }
     }
@@ -275,7 +285,7 @@ mod tests {
     async fn other_proxy_loses_a_port_after_its_redirection() {
         let (direct, redirected) = (
             PortPlacement::default(),
-            PortPlacement::builtin(Intake::Redirected),
+            PortPlacement::builtin(InterceptionMode::Redirected),
         );
         let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
         let planes = PlaneRunner::new(views_rx, CancellationToken::new());
@@ -288,7 +298,7 @@ mod tests {
             planes.reports.publish(BuiltinPlane::NAME, report);
         };
         serve(0);
-        let (mut other, forward) = delay_routes_until_builtin_applies(&planes);
+        let (mut other, forward) = delay_routes_for_builtin_proxy(&planes);
         tokio::spawn(forward);
         // Port, its placement, milliseconds until the built-in proxy serves it and until the other
         // one gets the view.
@@ -368,7 +378,10 @@ mod tests {
             ..Route::default()
         };
         let steps = [
-            (Some(route(PortPlacement::builtin(Intake::Direct))), false),
+            (
+                Some(route(PortPlacement::builtin(InterceptionMode::Direct))),
+                false,
+            ),
             (None, false),
             (Some(route(PortPlacement::default())), true),
         ];

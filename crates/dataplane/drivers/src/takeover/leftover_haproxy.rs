@@ -20,7 +20,7 @@ use sys::files::user_file;
 
 use crate::haproxy::{
     HaproxyConfig,
-    process::{self, HaproxyProcess, RUNTIME_CONFIG_FILE, option_path},
+    process::{self, HaproxyProcess, RUNTIME_CONFIG_FILE, path_after_option},
     runtime::{LOCK_FILE, probe_bind},
     signals,
 };
@@ -34,7 +34,7 @@ const CONFIG_BYTES_MAX: u64 = 64 << 20;
 /// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their open
 /// connections continue. If `is_used` is set, this agent uses HAProxy itself, and the process that
 /// belongs to `config` keeps running.
-pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
+pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: IpAddr) {
     // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
     // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
@@ -57,9 +57,11 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
         // With a custom reload command, the agent cannot tell which HAProxy the command controls.
         // Assume that it may be any HAProxy that was not started in runtime mode.
         let is_reloaded = used.config.reload_command.is_some()
-            && option_path(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
-        if !(is_used && (is_reloaded || used.pids().contains(&pid))) {
-            leftovers.extend(leftover_port(pid, &arguments, config, bind).map(|port| (pid, port)));
+            && path_after_option(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
+        if !(uses_haproxy && (is_reloaded || used.pids().contains(&pid))) {
+            leftovers.extend(
+                port_bound_by_leftover(pid, &arguments, config, bind).map(|port| (pid, port)),
+            );
         }
     }
     for (pid, port) in leftovers {
@@ -74,17 +76,17 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
 
 /// If the process is a HAProxy that an agent left behind, returns the last port that its
 /// configuration binds at the bind address.
-fn leftover_port(
+fn port_bound_by_leftover(
     pid: Pid,
     arguments: &[String],
     config: &HaproxyConfig,
     bind: IpAddr,
 ) -> Option<u16> {
-    let dir = option_path(arguments, "-C");
+    let dir = path_after_option(arguments, "-C");
     let path = |name| {
         Some(
             dir.unwrap_or_else(|| Path::new(""))
-                .join(option_path(arguments, name)?),
+                .join(path_after_option(arguments, name)?),
         )
     };
     let (file, pid_file) = (path("-f")?, path("-p")?);

@@ -41,8 +41,8 @@ const ROUTE_CHAIN: &str = "route";
 const LIVE_ENDPOINTS_SET: &str = "live";
 /// Bounds of the delay between conntrack scans. The delay grows over time: a scan reads all
 /// connections of the host, and pooled connections last for days.
-const SCAN_DELAY_MIN: Duration = Duration::from_secs(1);
-const SCAN_DELAY_MAX: Duration = Duration::from_secs(15);
+const CONNTRACK_SCAN_DELAY_MIN: Duration = Duration::from_secs(1);
+const CONNTRACK_SCAN_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The nf_tables NAT table left by an agent of an early version.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl LegacyRules {
         let drained = leaving.run_until_cancelled(async {
             ready.cancelled().await;
             disable_nat_in_table(&table).map_err(io::Error::other)?;
-            self.wait_for_connections(&views_rx).await
+            self.wait_until_connections_close(&views_rx).await
         });
         let drained = drained.await.unwrap_or(Ok(()));
         match drained.and_then(|()| remove_table(&table).map_err(io::Error::other)) {
@@ -99,10 +99,14 @@ impl LegacyRules {
     }
 
     /// Waits until no connection needs the table. Ends the connections to dead endpoints meanwhile.
-    async fn wait_for_connections(&self, views_rx: &watch::Receiver<Arc<View>>) -> io::Result<()> {
+    async fn wait_until_connections_close(
+        &self,
+        views_rx: &watch::Receiver<Arc<View>>,
+    ) -> io::Result<()> {
         let began = Instant::now();
         loop {
-            sleep((began.elapsed() / 10).clamp(SCAN_DELAY_MIN, SCAN_DELAY_MAX)).await;
+            sleep((began.elapsed() / 10).clamp(CONNTRACK_SCAN_DELAY_MIN, CONNTRACK_SCAN_DELAY_MAX))
+                .await;
             let snapshot = views_rx.borrow().catalog.clone();
             let mut removed_endpoints = RemovedEndpoints::default();
             removed_endpoints.adopt_from_previous_agent(
@@ -112,7 +116,7 @@ impl LegacyRules {
             );
             let hosts = removed_endpoints.hosts_without_agent(&snapshot);
             let lost = unreachable_hosts(hosts, self.gossip_port).await;
-            removed_endpoints.recheck(&snapshot, &lost, Instant::now());
+            removed_endpoints.mark_dead_endpoints(&snapshot, &lost, Instant::now());
             let (all, dead) = (
                 self.endpoints.clone(),
                 removed_endpoints.take_endpoints_to_close(),

@@ -45,7 +45,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::fallback::{FallbackPlane, delay_routes_until_builtin_applies};
+pub use self::fallback::{FallbackPlane, delay_routes_for_builtin_proxy};
 #[cfg(target_os = "linux")]
 pub use self::legacy_rules::LegacyRules;
 use crate::{
@@ -67,7 +67,7 @@ const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the service ports from an earlier agent's data planes to this agent's data planes at
 /// startup.
 #[derive(Debug)]
-pub struct Takeover {
+pub struct DataPlaneTakeover {
     /// Data planes of this agent.
     pub kind: DataPlaneKind,
     /// Handle for receiving route updates and reading the data planes' status reports.
@@ -85,7 +85,7 @@ pub struct Takeover {
     pub ready: CancellationToken,
 }
 
-impl Takeover {
+impl DataPlaneTakeover {
     /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
     /// of an earlier agent.
     pub async fn run(mut self, predecessor: impl Future<Output = PreviousProxy>) -> Option<()> {
@@ -98,8 +98,8 @@ impl Takeover {
             // agent lacks.
             let _ = self.detach_bpf_programs();
         }
-        let needs_numbers = !(is_builtin_alone && view.host.can_steer);
-        if needs_numbers {
+        let must_stop_haproxy_first = !(is_builtin_alone && view.host.can_steer);
+        if must_stop_haproxy_first {
             self.stop_leftover_haproxy();
         }
         self.planes.ports_released.cancel();
@@ -114,7 +114,7 @@ impl Takeover {
         };
         // Continue even if a data plane is not ready in time, since the rest of the agent works.
         let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
-        if !needs_numbers {
+        if !must_stop_haproxy_first {
             self.stop_leftover_haproxy();
         }
         self.ready.cancel();
@@ -144,24 +144,25 @@ impl Takeover {
     ///
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.
-    async fn hand_over_kept_ports(&self, routes: u64) -> Option<()> {
-        let PreviousProxy::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
+    async fn hand_over_kept_ports(&self, routes_version: u64) -> Option<()> {
+        let PreviousProxy::Running(mut kept_ports) = self.predecessor_tx.borrow().clone() else {
             return Some(());
         };
         let mut reports_rx = self.planes.reports.subscribe();
-        while !lent.is_empty() {
+        while !kept_ports.is_empty() {
             let served = self.planes.reports.served_routes();
             let is_served = |port: &u16| {
-                served.routes >= routes && !served.missing_ports.contains(&(Protocol::Tcp, *port))
+                served.routes >= routes_version
+                    && !served.missing_ports.contains(&(Protocol::Tcp, *port))
             };
-            if !lent.keys().any(is_served) {
+            if !kept_ports.keys().any(is_served) {
                 reports_rx.changed().await.ok()?;
                 continue;
             }
             sleep(PORT_HANDOVER_OVERLAP).await;
-            lent.retain(|port, _| !is_served(port));
+            kept_ports.retain(|port, _| !is_served(port));
             self.predecessor_tx
-                .send_replace(PreviousProxy::Running(lent.clone()));
+                .send_replace(PreviousProxy::Running(kept_ports.clone()));
         }
         Some(())
     }
@@ -170,7 +171,7 @@ impl Takeover {
         #[cfg(target_os = "linux")]
         if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach() {
             crate::kernel::try_detach(self.gossip_port)?;
-            crate::kernel::hidden_programs_warning(self.gossip_port).map_or(Ok(()), Err)?;
+            crate::kernel::leftover_programs_warning(self.gossip_port).map_or(Ok(()), Err)?;
         }
         Ok(())
     }

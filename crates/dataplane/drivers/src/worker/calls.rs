@@ -41,9 +41,9 @@ pub(super) struct ReplySender {
 }
 
 impl ReplySender {
-    pub(super) fn deliver(&self, readout: CallSample) {
+    pub(super) fn deliver(&self, sample: CallSample) {
         lock(&self.hang).set([]);
-        let _ = self.replies_tx.try_send(readout);
+        let _ = self.replies_tx.try_send(sample);
     }
 }
 
@@ -51,7 +51,7 @@ impl ReplySender {
 pub(super) fn with_unresponsive_remedy(problem: Problem) -> Problem {
     problem
         .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
-        .run("sudo pkill -KILL -f '^sidecar proxy-worker'")
+        .with_command("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 
 impl RemoteCounters {
@@ -81,7 +81,7 @@ impl Counters for RemoteCounters {
             while let Ok(reply) = replies_rx.try_recv() {
                 late.add(reply);
             }
-            let mut readout = without_gauges(late);
+            let mut sample = without_gauges(late);
             // If the channel is full, an earlier request is still pending, and its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
             let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
@@ -93,26 +93,26 @@ impl Counters for RemoteCounters {
             });
             lock(&self.hang).set(hang);
             match reply {
-                Ok(Some(reply)) => readout.add(reply),
-                _ if readout.calls.is_empty() => {
+                Ok(Some(reply)) => sample.add(reply),
+                _ if sample.calls.is_empty() => {
                     return Err("the proxy process does not respond".into());
                 }
                 _ => {}
             }
-            Ok(readout)
+            Ok(sample)
         })
     }
 }
 
 /// Clears the gauges of a late reply, which were valid only when it was sent.
-fn without_gauges(mut readout: CallSample) -> CallSample {
-    for calls in &mut readout.calls {
+fn without_gauges(mut sample: CallSample) -> CallSample {
+    for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
     }
-    for calls in &mut readout.instances {
+    for calls in &mut sample.instances {
         calls.waiting = Histogram::default();
     }
-    readout
+    sample
 }
 
 #[cfg(test)]
@@ -136,11 +136,11 @@ mod tests {
         counters.take_calls(reading).await.unwrap_err();
         let mut reply = async |calls| {
             assert_eq!(requests_rx.recv().await, Some(true));
-            let readout = CallSample {
+            let sample = CallSample {
                 calls: vec![calls],
                 ..CallSample::default()
             };
-            replies.deliver(readout);
+            replies.deliver(sample);
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));

@@ -33,7 +33,7 @@ use super::{
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     plane::PreviousProxy,
-    plane::{Counters, NextCheck, Plane, Report},
+    plane::{Counters, NextCheckTime, Plane, Report},
 };
 use routes::{Routes, View};
 use sys::process::exits_with_parent;
@@ -134,7 +134,7 @@ struct WorkerConnection {
 impl Plane for WorkerPlane {
     const NAME: &'static str = BuiltinPlane::NAME;
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         self.view = Some(view.clone());
         let shutdown = self.shutdown.clone();
         shutdown
@@ -142,7 +142,7 @@ impl Plane for WorkerPlane {
             .await?
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         if let ProxyState::InAgent(proxy, _) = &mut self.state {
             return proxy.check_and_repair().await;
         }
@@ -181,7 +181,7 @@ impl Plane for WorkerPlane {
         self.counters.clone()
     }
 
-    async fn wait_for_event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheckTime {
         match &mut self.state {
             ProxyState::Down(_) => std::future::pending().await,
             ProxyState::InAgent(proxy, _) => proxy.wait_for_event().await,
@@ -226,7 +226,7 @@ impl WorkerPlane {
     }
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
-    async fn connect_and_send_routes(&mut self) -> NextCheck {
+    async fn connect_and_send_routes(&mut self) -> NextCheckTime {
         if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending_deadline().is_none() {
             self.state = self.connect().await;
         }
@@ -293,18 +293,18 @@ impl WorkerPlane {
             }
             Err(error) => {
                 // Start the backoff before the next attempt.
-                self.restarts.next_deadline();
+                self.restarts.start_next_delay();
                 ProxyState::Down(Some(error))
             }
         }
     }
 
-    fn disconnect(&mut self, error: &io::Error) -> NextCheck {
+    fn disconnect(&mut self, error: &io::Error) -> NextCheckTime {
         if self.exits.record_failure(Instant::now()) {
             warn!(%error, "the proxy process has exited; starting another");
         }
         self.state = ProxyState::Down(None);
-        Some(self.restarts.next_deadline())
+        Some(self.restarts.start_next_delay())
     }
 }
 

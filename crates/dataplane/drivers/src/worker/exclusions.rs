@@ -37,7 +37,7 @@ use proxy::builtin::TunnelAcceptor;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after this worker's start the previous worker may still hold the exclusions socket. If
 /// binding it still fails after that, an unrelated process is assumed to have taken its name.
-const SOCKET_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const SOCKET_RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 fn socket_name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
@@ -45,7 +45,7 @@ fn socket_name(gossip_port: u16) -> String {
 
 /// Runs forever in a replaced worker. Receives the expelled hosts and expired guests from whichever
 /// worker is current, and revokes their tunnel access.
-pub(super) async fn receive_exclusions(gossip_port: u16, acceptor: TunnelAcceptor) {
+pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelAcceptor) {
     loop {
         let stream = socket::connect(&socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
@@ -60,14 +60,14 @@ pub(super) async fn receive_exclusions(gossip_port: u16, acceptor: TunnelAccepto
 /// Runs in the current worker until `end`. Tells replaced workers about expelled hosts and expired
 /// invitations, and stops those too old to be told. Call it before the first route update, while
 /// `views_rx` still holds the routes inherited from the previous worker.
-pub(super) fn enforce_on_replaced_workers(
+pub(super) fn revoke_peers_in_old_workers(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<View>>,
     end: CancellationToken,
 ) -> impl Future<Output = ()> {
     let inherited = views_rx.borrow().routes.clone();
     let mut admitted = AdmittedPeers::from_inherited(&inherited.tunnels.trust);
-    let peer_ports = peer_ports(&inherited, gossip_port);
+    let peer_ports = peer_tunnel_ports(&inherited, gossip_port);
     drop(inherited);
     async move {
         let (started, mut failure) = (Instant::now(), RepeatedFailure::default());
@@ -90,16 +90,17 @@ pub(super) fn enforce_on_replaced_workers(
                         // outgoing tunnels to look for.
                         ExcludedPeer::Guest => BTreeSet::new(),
                     },
-                    can_notify: listener.is_some() || started.elapsed() < SOCKET_GRACE_PERIOD,
+                    can_notify: listener.is_some()
+                        || started.elapsed() < SOCKET_RELEASE_GRACE_PERIOD,
                 };
-                run_blocking_work(move || search.stop_unnotified_workers()).await;
+                run_blocking_work(move || search.stop_unnotifiable_workers()).await;
             }
             let accepting =
                 async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
             tokio::select! {
                 () = end.cancelled() => return,
                 Some(stream) = accepting => {
-                    sys::task::spawn(send_exclusions(stream, views_rx.clone(), end.clone()));
+                    sys::task::spawn(send_peer_revocations(stream, views_rx.clone(), end.clone()));
                 }
                 Ok(()) = views_rx.changed() => {}
                 () = sleep(POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
@@ -109,7 +110,7 @@ pub(super) fn enforce_on_replaced_workers(
 }
 
 /// Sends the exclusions to one replaced worker, until it exits or this worker is replaced.
-async fn send_exclusions(
+async fn send_peer_revocations(
     mut stream: UnixStream,
     mut views_rx: watch::Receiver<Arc<View>>,
     end: CancellationToken,
@@ -139,7 +140,7 @@ async fn send_exclusions(
 }
 
 /// Returns the ports at which other hosts accept tunnels.
-fn peer_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
+fn peer_tunnel_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
     let mut ports = BTreeSet::from([gossip_port]);
     let numbered = routes.by_port.values().chain(routes.udp.values());
     let named = routes.named.values().flat_map(|service| &service.ports);
@@ -217,14 +218,14 @@ struct OldWorkerScan {
 impl OldWorkerScan {
     /// Stops the earlier workers that have tunnels but cannot be notified of the exclusion. Blocks,
     /// as it scans all processes.
-    fn stop_unnotified_workers(&self) {
+    fn stop_unnotifiable_workers(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
         };
         let untold = |process: &u32| {
             *process != std::process::id()
                 && fs::read(format!("/proc/{process}/cmdline"))
-                    .is_ok_and(|command| self.is_unnotified_worker(&command))
+                    .is_ok_and(|command| self.is_unnotifiable_worker(&command))
         };
         for process in process_ids().filter(untold) {
             if !connections::ports_of_process(process).iter().any(is_tunnel) {
@@ -249,7 +250,7 @@ impl OldWorkerScan {
 
     /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
     /// notified of exclusions.
-    fn is_unnotified_worker(&self, command: &[u8]) -> bool {
+    fn is_unnotifiable_worker(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
@@ -332,7 +333,7 @@ mod tests {
                 can_notify: can_tell,
             };
             let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
-            search.is_unnotified_worker(command.as_bytes())
+            search.is_unnotifiable_worker(command.as_bytes())
         };
         let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
         assert!(is_untold(r#"{"gossip_port":7946}"#, true));

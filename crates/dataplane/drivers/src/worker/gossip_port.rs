@@ -184,13 +184,13 @@ impl GossipPort {
                 self.sent_keys.clear();
                 match connect(self.port).await {
                     Ok((worker, _)) => worker,
-                    Err(_) => return Err(self.retries.next_deadline()),
+                    Err(_) => return Err(self.retries.start_next_delay()),
                 }
             }
         };
         let sent = self.send_updates(&worker, listener, tunnel).await;
         if sent.is_err() {
-            return Err(self.retries.next_deadline());
+            return Err(self.retries.start_next_delay());
         }
         self.worker = Some(worker);
         self.is_shared = self.expects_tunnels;
@@ -213,7 +213,7 @@ impl GossipPort {
         } else {
             None
         };
-        let loan = match (self.is_shared, self.expects_tunnels) {
+        let listener_message = match (self.is_shared, self.expects_tunnels) {
             (false, true) => Some((GossipPortMessage::Listener, Some(listener.as_fd()))),
             (true, false) => Some((GossipPortMessage::NoListener, None)),
             _ => None,
@@ -223,7 +223,7 @@ impl GossipPort {
             .map(|pipe| (GossipPortMessage::Keys, Some(pipe.as_fd())));
         let tunnel = tunnel.map(|tunnel| (GossipPortMessage::Tunnel, Some(tunnel.as_fd())));
         // The keys precede the tunnel, whose handshake needs them.
-        for (message, descriptor) in loan.into_iter().chain(keys).chain(tunnel) {
+        for (message, descriptor) in listener_message.into_iter().chain(keys).chain(tunnel) {
             send(worker, message, descriptor).await?;
         }
         Ok(())
@@ -262,10 +262,10 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
 pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
     let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
-    let entrance = loop {
+    let agent_listener = loop {
         match socket::listen(&socket_name(port)).and_then(socket::into_tokio_listener) {
-            Ok(entrance) => break entrance,
-            Err(_) => sleep_until(retries.next_deadline()).await,
+            Ok(agent_listener) => break agent_listener,
+            Err(_) => sleep_until(retries.start_next_delay()).await,
         }
     };
     let mut listener = None;
@@ -273,7 +273,7 @@ pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn
     loop {
         let agent = tokio::select! {
             biased;
-            agent = socket::accept_trusted(&entrance, &mut failure) => agent,
+            agent = socket::accept_trusted(&agent_listener, &mut failure) => agent,
             Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
         };
         // Serving one agent at a time is enough: only one agent runs at a time, and its connection

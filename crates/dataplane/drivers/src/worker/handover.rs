@@ -33,7 +33,7 @@ use routes::{Endpoint, Route, Routes};
 
 /// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
 /// stream instead of reporting when it is ready.
-const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(3);
+const LEGACY_WORKER_STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ pub(super) fn report_serving(mut stream: &UnixStream) {
 /// Blocks until the new worker serves all ports, or has had the time for that.
 pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
     if stream.read_exact(&mut [0]).is_err() {
-        std::thread::sleep(LEGACY_STARTUP_TIME);
+        std::thread::sleep(LEGACY_WORKER_STARTUP_WAIT);
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn takes_over_ports_from_released_versions() {
-        for version in release_fixtures::versions() {
+        for version in release_fixtures::recorded_releases() {
             // Steered ports have no listeners of their own.
             let state = &version.from_proxy.last().unwrap()["HandOver"];
             let tcp_count = state["ports"].as_array().unwrap().len();

@@ -23,11 +23,11 @@ impl LogQueue {
     /// Waits for the oldest line and removes it. Cancel safe.
     pub(super) async fn next(&self) -> String {
         loop {
-            let news = self.line_added.notified();
+            let line_added = self.line_added.notified();
             if let Some(line) = sys::lock(&self.lines).pop_front() {
                 return line;
             }
-            news.await;
+            line_added.await;
         }
     }
 }

@@ -77,9 +77,9 @@ pub(super) struct Hello {
 }
 
 /// [`Routes::vacant`] as a list, since JSON keys must be strings.
-type VacantPorts = Vec<(PortKey, PortPlacement)>;
+type PortsWithoutRoute = Vec<(PortKey, PortPlacement)>;
 
-fn list_vacant_ports(routes: &Routes) -> VacantPorts {
+fn list_ports_without_route(routes: &Routes) -> PortsWithoutRoute {
     Vec::from_iter(BTreeMap::clone(&routes.vacant))
 }
 
@@ -98,7 +98,7 @@ pub(super) struct HandoverState {
     /// ServicePorts of the redirected UDP sockets, which come last. Workers of earlier releases
     /// close them.
     pub(super) redirected_udp_ports: Vec<u16>,
-    pub(super) vacant: VacantPorts,
+    pub(super) vacant: PortsWithoutRoute,
     /// The private TCP and UDP routes, complete with their tunnels. `routes` and `udp_routes`
     /// contain only versions without tunnels, which older workers understand.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
@@ -131,7 +131,7 @@ impl HandoverState {
             scrapes: routes.scrapes.clone(),
             lasting: routes.retained_instances.clone(),
             homes: routes.homes.clone(),
-            vacant: list_vacant_ports(routes),
+            vacant: list_ports_without_route(routes),
             ..Self::default()
         }
     }
@@ -161,13 +161,13 @@ pub(super) struct RoutesChange {
     pub(super) all: bool,
     pub(super) set: BTreeMap<u16, Arc<Route>>,
     pub(super) remove: BTreeSet<u16>,
-    pub(super) udp: Change<Route>,
+    pub(super) udp: PortMapDiff<Route>,
     pub(super) host: Option<IpAddr>,
     pub(super) number: u64,
     /// The new tunnel settings; `None` if unchanged.
     pub(super) tunnels: Option<Arc<Tunnels>>,
     /// The new ports without a healthy instance; `None` if unchanged.
-    pub(super) vacant: Option<VacantPorts>,
+    pub(super) vacant: Option<PortsWithoutRoute>,
     /// Project services that are new or changed; `unnamed` lists the removed ones.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
@@ -190,7 +190,7 @@ pub(super) struct RoutesChange {
 pub(super) struct StatusChange {
     pub(super) set: BTreeMap<u16, Arc<PortStatus>>,
     pub(super) remove: BTreeSet<u16>,
-    pub(super) udp: Change<PortStatus>,
+    pub(super) udp: PortMapDiff<PortStatus>,
     /// The proxy's current status, with its per-port maps left empty.
     pub(super) plane: PlaneStatus,
 }
@@ -200,7 +200,7 @@ impl RoutesChange {
     pub(super) fn between(old: Option<&Routes>, new: &Routes) -> Self {
         let empty = Routes::default();
         let before = old.unwrap_or(&empty);
-        let Change { set, remove } = Change::between(&before.by_port, &new.by_port);
+        let PortMapDiff { set, remove } = PortMapDiff::between(&before.by_port, &new.by_port);
         let named = new
             .named
             .iter()
@@ -230,11 +230,12 @@ impl RoutesChange {
             unnamed: unnamed.cloned().collect(),
             set,
             remove,
-            udp: Change::between(&before.udp, &new.udp),
+            udp: PortMapDiff::between(&before.udp, &new.udp),
             host: new.host,
             number: new.number,
             tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
-            vacant: (old.is_none() || before.vacant != new.vacant).then(|| list_vacant_ports(new)),
+            vacant: (old.is_none() || before.vacant != new.vacant)
+                .then(|| list_ports_without_route(new)),
         }
     }
 
@@ -261,7 +262,7 @@ impl RoutesChange {
             };
         }
         let (set, remove) = (self.set, self.remove);
-        Change { set, remove }.apply(&mut routes.by_port);
+        PortMapDiff { set, remove }.apply(&mut routes.by_port);
         self.udp.apply(&mut routes.udp);
         routes.host = self.host;
         routes.number = self.number;
@@ -285,11 +286,11 @@ impl RoutesChange {
 
 impl StatusChange {
     pub(super) fn between(old: &PlaneStatus, new: &PlaneStatus) -> Self {
-        let Change { set, remove } = Change::between(&old.ports, &new.ports);
+        let PortMapDiff { set, remove } = PortMapDiff::between(&old.ports, &new.ports);
         Self {
             set,
             remove,
-            udp: Change::between(&old.udp, &new.udp),
+            udp: PortMapDiff::between(&old.udp, &new.udp),
             plane: PlaneStatus {
                 ports: PortMap::default(),
                 udp: PortMap::default(),
@@ -302,7 +303,7 @@ impl StatusChange {
         let mut ports = std::mem::take(&mut status.ports);
         let mut udp = std::mem::take(&mut status.udp);
         let (set, remove) = (self.set, self.remove);
-        Change { set, remove }.apply(&mut ports);
+        PortMapDiff { set, remove }.apply(&mut ports);
         self.udp.apply(&mut udp);
         *status = PlaneStatus {
             ports,
@@ -315,12 +316,12 @@ impl StatusChange {
 /// Difference between two maps by ServicePort.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Change<T> {
+pub(super) struct PortMapDiff<T> {
     pub(super) set: BTreeMap<u16, Arc<T>>,
     pub(super) remove: BTreeSet<u16>,
 }
 
-impl<T> Default for Change<T> {
+impl<T> Default for PortMapDiff<T> {
     fn default() -> Self {
         Self {
             set: BTreeMap::new(),
@@ -329,7 +330,7 @@ impl<T> Default for Change<T> {
     }
 }
 
-impl<T> Change<T> {
+impl<T> PortMapDiff<T> {
     fn between(old: &PortMap<T>, new: &PortMap<T>) -> Self
     where
         T: Eq,
@@ -441,7 +442,7 @@ mod tests {
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
             mode: catalog::ProxyMode::Ws,
-            placement: PortPlacement::builtin(routes::Intake::Direct),
+            placement: PortPlacement::builtin(routes::InterceptionMode::Direct),
             is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
             endpoints,
             ..Route::default()

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The recorded worker protocol messages of one released version.
-pub(super) struct Version {
+pub(super) struct RecordedRelease {
     pub(super) name: String,
     /// Messages that this release's worker sent to the next agent. The last one hands over the
     /// ports.
@@ -27,19 +27,19 @@ pub(super) struct Version {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Line {
+enum FixtureLine {
     FromProxy(Value),
     Sockets(usize),
     ToProxy(Value),
 }
 
-pub(super) fn versions() -> Vec<Version> {
+pub(super) fn recorded_releases() -> Vec<RecordedRelease> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/worker");
     let files = std::fs::read_dir(directory).unwrap();
     let files = files.map(|file| file.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|kind| kind == "jsonl"));
     let versions = files.map(|path| {
-        let mut version = Version {
+        let mut version = RecordedRelease {
             name: path.file_stem().unwrap().to_string_lossy().into_owned(),
             from_proxy: Vec::new(),
             sockets: 0,
@@ -47,9 +47,9 @@ pub(super) fn versions() -> Vec<Version> {
         };
         for line in std::fs::read_to_string(&path).unwrap().lines() {
             match sys::json::decode(line).unwrap() {
-                Line::FromProxy(message) => version.from_proxy.push(message),
-                Line::Sockets(count) => version.sockets = count,
-                Line::ToProxy(message) => version.to_proxy.push(message),
+                FixtureLine::FromProxy(message) => version.from_proxy.push(message),
+                FixtureLine::Sockets(count) => version.sockets = count,
+                FixtureLine::ToProxy(message) => version.to_proxy.push(message),
             }
         }
         version
@@ -75,7 +75,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         follows_exclusions: true,
         options: proxy::builtin::BuiltinOptions::default(),
     };
-    let versions = versions();
+    let versions = recorded_releases();
     assert!(versions.len() >= 2);
     for version in versions {
         for recorded in &version.from_proxy {
@@ -84,7 +84,8 @@ fn messages_keep_every_field_that_released_versions_require() {
                 message => message,
             };
             let ours = serde_json::to_value(ours).unwrap();
-            let fields = release_fixtures::lost_paths(recorded, &ours, has_same_type);
+            let fields =
+                release_fixtures::missing_or_changed_json_paths(recorded, &ours, has_same_type);
             assert_eq!(fields, [""; 0], "{}", version.name);
         }
     }
@@ -93,15 +94,15 @@ fn messages_keep_every_field_that_released_versions_require() {
 /// Uses the cluster recordings, which have projects, tunnels and sticky routes, unlike those in
 /// `tests/vectors/worker`.
 #[test]
-fn handover_and_status_of_a_host_in_a_cluster_survive() {
-    release_fixtures::assert_messages_survive::<FromWorker>(release_fixtures::fixture_lines(
+fn recorded_cluster_messages_round_trip() {
+    release_fixtures::assert_messages_round_trip::<FromWorker>(release_fixtures::fixture_lines(
         "proxy.jsonl",
     ));
 }
 
 #[test]
 fn commands_of_released_agents_are_understood() {
-    for version in versions() {
+    for version in recorded_releases() {
         let commands = version.to_proxy.into_iter();
         let commands: Vec<ToWorker> = commands
             .map(|command| serde_json::from_value(command).unwrap())

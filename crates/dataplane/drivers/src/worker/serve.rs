@@ -50,7 +50,7 @@ use sys::log::repeated_failure::RepeatedFailure;
 
 /// After a panic of the data plane, how long the worker waits before exiting, so that the agent
 /// receives the log line.
-const PANIC_LOG_DELAY: Duration = Duration::from_millis(100);
+const EXIT_DELAY_AFTER_PANIC: Duration = Duration::from_millis(100);
 
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection
 /// has closed.
@@ -208,7 +208,7 @@ impl Worker {
                 });
             });
         sys::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
-        let enforcing = exclusions::enforce_on_replaced_workers(
+        let enforcing = exclusions::revoke_peers_in_old_workers(
             settings.gossip_port,
             views_tx.subscribe(),
             planes.shutdown.clone(),
@@ -278,7 +278,7 @@ impl Worker {
                 Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
                 ended = &mut self.plane => {
                     if ended.is_err() {
-                        tokio::time::sleep(PANIC_LOG_DELAY).await;
+                        tokio::time::sleep(EXIT_DELAY_AFTER_PANIC).await;
                     }
                     return Ok(ended?);
                 }
@@ -298,7 +298,7 @@ impl Worker {
         // Start receiving the list of excluded tunnel peers from the next worker only now that the
         // data plane has stopped. Before that, one of its route updates could have overwritten the
         // list.
-        sys::task::spawn(exclusions::receive_exclusions(
+        sys::task::spawn(exclusions::receive_peer_revocations(
             self.session.gossip_port,
             self.acceptor,
         ));

@@ -72,11 +72,14 @@ impl KernelError {
             "kernel",
             "kernel (BPF) load balancing is unavailable; using the built-in proxy",
         );
-        problem.because(self).fix(self.remedy()).run(match self {
-            Self::NoControlGroups => "sudo mount -t cgroup2 none /sys/fs/cgroup/unified",
-            Self::NoBpfFileSystem(_) => "sudo mount -t bpf bpf /sys/fs/bpf",
-            _ => "",
-        })
+        problem
+            .because(self)
+            .fix(self.remedy())
+            .with_command(match self {
+                Self::NoControlGroups => "sudo mount -t cgroup2 none /sys/fs/cgroup/unified",
+                Self::NoBpfFileSystem(_) => "sudo mount -t bpf bpf /sys/fs/bpf",
+                _ => "",
+            })
     }
 
     fn remedy(&self) -> &'static str {

@@ -2,10 +2,10 @@
 //!
 //! | where | what the client waits for | at most |
 //! |---|---|---|
-//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `ACCEPT_WAIT_MAX` |
+//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `ACCEPT_QUEUE_WAIT_MAX` |
 //! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT`] |
-//! | after that | the next instance, if one is expected | 60 s, [`INSTANCE_WAIT_MAX`] |
-//! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`HOST_WAIT_MAX`] |
+//! | after that | the next instance, if one is expected | 60 s, [`NEW_INSTANCE_WAIT_MAX`] |
+//! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`UNRESPONSIVE_HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the primary and standby roles to settle after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
 //! After each wait, the client tries all endpoints of the current routes again. It thus reaches the
@@ -17,7 +17,7 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::SILENCE_GRACE;
+use catalog::SILENT_HOST_GRACE_PERIOD;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -28,16 +28,17 @@ use super::balance::SelectedEndpoint;
 /// Maximum time that clients wait in a stand-in's accept queue while their service is down, usually
 /// because it is being deployed or moved.
 #[cfg(target_os = "linux")]
-pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
+pub(super) const ACCEPT_QUEUE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a client waits, after an instance has refused its connection, for a route update that
 /// shows that the instance has exited.
 const ROUTE_UPDATE_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time that a client waits for a new instance of its service. A limit is needed because an
 /// instance may take arbitrarily long to start.
-const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
+const NEW_INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum wait for an unresponsive host: the time gossip needs to declare it dead, plus the time
 /// for which the routes keep its instances afterwards.
-const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
+const UNRESPONSIVE_HOST_WAIT_MAX: Duration =
+    Duration::from_secs(10).saturating_add(SILENT_HOST_GRACE_PERIOD);
 /// Delay between attempts to reach an unresponsive host. Without it the client would spin, because
 /// an attempt fails immediately while there is no network route to the host.
 const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -59,7 +60,7 @@ pub(super) enum InstanceAvailability {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RetryableFailure<'a> {
     /// The host of this endpoint has not responded.
-    SilentHost(&'a SelectedEndpoint),
+    UnresponsiveHost(&'a SelectedEndpoint),
     /// All endpoints have been tried, or the connect deadline has passed.
     NoEndpoint,
 }
@@ -69,9 +70,9 @@ pub(super) enum RetryableFailure<'a> {
 #[must_use]
 pub(super) enum RetryDecision {
     /// Try all endpoints again after [`HOST_RETRY_DELAY`].
-    RetryAfterPause,
+    RetryAfterDelay,
     /// Try all endpoints again if the port gets an instance in time.
-    RetryAfterInstance,
+    WaitForInstance,
     /// Do not wait. Endpoints that the client has not tried yet may still serve it.
     GiveUp,
 }
@@ -81,7 +82,7 @@ pub(super) enum RetryDecision {
 pub(super) struct ClientWait {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
-    /// Whether [`HOST_WAIT_MAX`] starts over after the client has waited for a new instance.
+    /// Whether [`UNRESPONSIVE_HOST_WAIT_MAX`] starts over after the client has waited for a new instance.
     renews_host_wait: bool,
     has_waited_for_instance: bool,
 }
@@ -110,8 +111,8 @@ impl ClientWait {
         now: Instant,
     ) -> RetryDecision {
         match failure {
-            RetryableFailure::SilentHost(selected) => {
-                self.decide_retry_for_silent_host(selected, now)
+            RetryableFailure::UnresponsiveHost(selected) => {
+                self.decide_unresponsive_host_retry(selected, now)
             }
             RetryableFailure::NoEndpoint if self.has_waited_for_instance => RetryDecision::GiveUp,
             RetryableFailure::NoEndpoint => {
@@ -119,19 +120,19 @@ impl ClientWait {
                 if self.renews_host_wait {
                     self.host_wait_start = None;
                 }
-                RetryDecision::RetryAfterInstance
+                RetryDecision::WaitForInstance
             }
         }
     }
 
-    fn decide_retry_for_silent_host(
+    fn decide_unresponsive_host_retry(
         &mut self,
         selected: &SelectedEndpoint,
         now: Instant,
     ) -> RetryDecision {
         let upstream = selected.upstream();
         // Clients do not wait for a local container: no network outage can affect it.
-        let is_local = upstream.destination.residence.is_some();
+        let is_local = upstream.destination.address_ownership.is_some();
         if is_local || selected.has_alternative_endpoint() {
             return RetryDecision::GiveUp;
         }
@@ -142,8 +143,8 @@ impl ClientWait {
         // Measure the limit from the start of the outage if that is earlier than this client's
         // wait. During a long outage, new clients then fail at once instead of each waiting in
         // turn.
-        if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
-            RetryDecision::RetryAfterPause
+        if now < outage_start.min(wait_start) + UNRESPONSIVE_HOST_WAIT_MAX {
+            RetryDecision::RetryAfterDelay
         } else {
             RetryDecision::GiveUp
         }
@@ -153,26 +154,26 @@ impl ClientWait {
 impl RetryDecision {
     /// Performs the wait that this decision calls for, watching the port's
     /// [`InstanceAvailability`]. Returns whether the client should start its attempts over.
-    pub(super) async fn wait(self, outlook_tx: &watch::Sender<InstanceAvailability>) -> bool {
+    pub(super) async fn wait(self, availability_tx: &watch::Sender<InstanceAvailability>) -> bool {
         match self {
-            Self::RetryAfterPause => {
+            Self::RetryAfterDelay => {
                 sleep(HOST_RETRY_DELAY).await;
                 true
             }
-            Self::RetryAfterInstance => {
+            Self::WaitForInstance => {
                 wait_for_availability_change(
-                    outlook_tx,
+                    availability_tx,
                     InstanceAvailability::Routed,
                     ROUTE_UPDATE_WAIT,
                 )
                 .await;
                 wait_for_availability_change(
-                    outlook_tx,
+                    availability_tx,
                     InstanceAvailability::Expected,
-                    INSTANCE_WAIT_MAX,
+                    NEW_INSTANCE_WAIT_MAX,
                 )
                 .await;
-                *outlook_tx.borrow() == InstanceAvailability::Routed
+                *availability_tx.borrow() == InstanceAvailability::Routed
             }
             Self::GiveUp => false,
         }
@@ -180,12 +181,18 @@ impl RetryDecision {
 }
 
 async fn wait_for_availability_change(
-    outlook_tx: &watch::Sender<InstanceAvailability>,
-    passing: InstanceAvailability,
+    availability_tx: &watch::Sender<InstanceAvailability>,
+    current: InstanceAvailability,
     limit: Duration,
 ) {
-    let mut outlook_rx = outlook_tx.subscribe();
-    drop(timeout(limit, outlook_rx.wait_for(|outlook| *outlook != passing)).await);
+    let mut availability_rx = availability_tx.subscribe();
+    drop(
+        timeout(
+            limit,
+            availability_rx.wait_for(|availability| *availability != current),
+        )
+        .await,
+    );
 }
 
 #[cfg(test)]
@@ -205,10 +212,10 @@ mod tests {
 
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
-        for (count, expected) in [(1, RetryAfterPause), (2, GiveUp)] {
+        for (count, expected) in [(1, RetryAfterDelay), (2, GiveUp)] {
             let (selected, mut wait) = (one_of(count), ClientWait::for_request());
             assert_eq!(
-                wait.decide_retry(SilentHost(&selected), Instant::now()),
+                wait.decide_retry(UnresponsiveHost(&selected), Instant::now()),
                 expected
             );
         }
@@ -218,27 +225,31 @@ mod tests {
     fn new_clients_wait_only_at_the_beginning_of_an_outage() {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let decide =
-            |second| ClientWait::for_request().decide_retry(SilentHost(&selected), at(second));
+        let decide = |second| {
+            ClientWait::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
+        };
         assert_eq!(
             [1, 20, 21, 70].map(decide),
-            [RetryAfterPause, RetryAfterPause, GiveUp, GiveUp]
+            [RetryAfterDelay, RetryAfterDelay, GiveUp, GiveUp]
         );
         selected.upstream().record_contact(at(71));
-        assert_eq!(decide(72), RetryAfterPause, "it has answered in between");
-        assert_eq!(decide(200), RetryAfterPause, "it may have been back");
+        assert_eq!(decide(72), RetryAfterDelay, "it has answered in between");
+        assert_eq!(decide(200), RetryAfterDelay, "it may have been back");
     }
 
     #[test]
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
-        let (mut wait, end) = (ClientWait::for_request(), start + HOST_WAIT_MAX);
+        let (mut wait, end) = (
+            ClientWait::for_request(),
+            start + UNRESPONSIVE_HOST_WAIT_MAX,
+        );
         assert_eq!(
-            wait.decide_retry(SilentHost(&selected), start),
-            RetryAfterPause
+            wait.decide_retry(UnresponsiveHost(&selected), start),
+            RetryAfterDelay
         );
         selected.upstream().record_contact(end);
-        assert_eq!(wait.decide_retry(SilentHost(&selected), end), GiveUp);
+        assert_eq!(wait.decide_retry(UnresponsiveHost(&selected), end), GiveUp);
     }
 
     #[test]
@@ -246,7 +257,7 @@ mod tests {
         for mut wait in [ClientWait::for_connection(), ClientWait::for_request()] {
             assert_eq!(
                 wait.decide_retry(NoEndpoint, Instant::now()),
-                RetryAfterInstance
+                WaitForInstance
             );
             assert_eq!(wait.decide_retry(NoEndpoint, Instant::now()), GiveUp);
         }
@@ -255,14 +266,17 @@ mod tests {
     #[test]
     fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
         for (mut wait, expected) in [
-            (ClientWait::for_connection(), RetryAfterPause),
+            (ClientWait::for_connection(), RetryAfterDelay),
             (ClientWait::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
-            let end = start + HOST_WAIT_MAX;
-            assert_eq!(wait.decide_retry(SilentHost(&old), start), RetryAfterPause);
-            assert_eq!(wait.decide_retry(NoEndpoint, end), RetryAfterInstance);
-            assert_eq!(wait.decide_retry(SilentHost(&new), end), expected);
+            let end = start + UNRESPONSIVE_HOST_WAIT_MAX;
+            assert_eq!(
+                wait.decide_retry(UnresponsiveHost(&old), start),
+                RetryAfterDelay
+            );
+            assert_eq!(wait.decide_retry(NoEndpoint, end), WaitForInstance);
+            assert_eq!(wait.decide_retry(UnresponsiveHost(&new), end), expected);
         }
     }
 
@@ -273,23 +287,23 @@ mod tests {
         // after how many milliseconds.
         for (decision, outlooks, expected) in [
             (GiveUp, [Expected; 3], (false, 0)),
-            (RetryAfterPause, [None; 3], (true, 250)),
-            (RetryAfterInstance, [None; 3], (false, 0)),
-            (RetryAfterInstance, [Routed; 3], (true, 1000)),
-            (RetryAfterInstance, [Expected; 3], (false, 60_000)),
-            (RetryAfterInstance, [Routed, Expected, Routed], (true, 5000)),
-            (RetryAfterInstance, [Routed, Expected, None], (false, 5000)),
+            (RetryAfterDelay, [None; 3], (true, 250)),
+            (WaitForInstance, [None; 3], (false, 0)),
+            (WaitForInstance, [Routed; 3], (true, 1000)),
+            (WaitForInstance, [Expected; 3], (false, 60_000)),
+            (WaitForInstance, [Routed, Expected, Routed], (true, 5000)),
+            (WaitForInstance, [Routed, Expected, None], (false, 5000)),
         ] {
-            let outlook_tx = watch::Sender::new(outlooks[0]);
+            let availability_tx = watch::Sender::new(outlooks[0]);
             let start = tokio::time::Instant::now();
             let waiting = async {
-                let retries = decision.wait(&outlook_tx).await;
+                let retries = decision.wait(&availability_tx).await;
                 (retries, start.elapsed().as_millis())
             };
             let changing = async {
-                for (millis, outlook) in [(500, outlooks[1]), (4500, outlooks[2])] {
+                for (millis, availability) in [(500, outlooks[1]), (4500, outlooks[2])] {
                     sleep(Duration::from_millis(millis)).await;
-                    outlook_tx.send_replace(outlook);
+                    availability_tx.send_replace(availability);
                 }
             };
             let (outcome, ()) = tokio::join!(waiting, changing);

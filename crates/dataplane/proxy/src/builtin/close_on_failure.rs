@@ -54,7 +54,7 @@ impl CloseSignals {
 
     /// Closes the connections that these routes no longer allow. The routes must already be
     /// applied, so that reconnecting clients reach another instance.
-    pub(super) fn close_disallowed(&self, routes: &Routes) {
+    pub(super) fn close_outdated_connections(&self, routes: &Routes) {
         self.former_tx.send_if_modified(|former| {
             std::mem::replace(former, routes.former_addresses.clone()) != *former
         });
@@ -66,7 +66,7 @@ impl CloseSignals {
         }
         // If an instance is still in the routes, it has not failed: its signal was dropped only
         // because it no longer has the `OnUnhealthy` label. Its connections stay open.
-        let routed = routes.routed_tokens();
+        let routed = routes.routed_instance_tokens();
         for (_, signal) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
             signal.cancel();
         }
@@ -75,7 +75,7 @@ impl CloseSignals {
     /// Closes all tracked connections except those to the data homes in `homes`. Used by an old
     /// proxy that gets no further route updates.
     pub(super) fn close_all_except(&self, homes: Arc<BTreeSet<u64>>) {
-        self.close_disallowed(&Routes {
+        self.close_outdated_connections(&Routes {
             homes,
             ..Routes::default()
         });
@@ -83,7 +83,7 @@ impl CloseSignals {
 
     /// Completes when a relayed connection has to close, even if it was opened before the
     /// `OnUnhealthy` label was set.
-    pub(super) async fn wait_for_connection_close(&self, upstream: &Upstream) {
+    pub(super) async fn wait_until_must_close(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
         self.signal_with_grace(upstream, Duration::ZERO).await;
     }

@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use super::{
-    nonblocking::{is_blocked, try_read},
+    nonblocking::{is_would_block, try_read},
     socket_options::set_socket_options,
     tunnel::{TlsChannel, TunnelStream},
 };
@@ -47,8 +47,8 @@ impl ProxyStream {
 
     /// Sets the socket options of a new connection with [`set_socket_options`]. Skips that for a
     /// reused tunnel connection that still has these options.
-    pub(super) fn set_options(&self, unheard_max: Option<Duration>) {
-        let is_special = unheard_max.is_some();
+    pub(super) fn set_options(&self, user_timeout: Option<Duration>) {
+        let is_special = user_timeout.is_some();
         let lacks_defaults = match self {
             Self::Tcp(_) => true,
             // A pooled tunnel connection keeps the socket options of its previous stream.
@@ -58,7 +58,7 @@ impl ProxyStream {
                 .swap(is_special, Relaxed),
         };
         if is_special || lacks_defaults {
-            set_socket_options(self.socket().raw_tcp(), unheard_max);
+            set_socket_options(self.socket().raw_tcp(), user_timeout);
         }
     }
 
@@ -71,7 +71,7 @@ impl ProxyStream {
     /// data. Costs a system call only if the socket seems to be readable.
     pub(super) fn is_reusable(&self) -> bool {
         match self {
-            Self::Tcp(stream) => is_blocked(&stream.try_read(&mut [0])),
+            Self::Tcp(stream) => is_would_block(&stream.try_read(&mut [0])),
             Self::Tunnel(stream) => stream.channel().is_reusable(),
         }
     }
@@ -104,7 +104,7 @@ impl<'a> Socket<'a> {
             Self::Tcp(stream) => loop {
                 ready!(stream.poll_read_ready(cx))?;
                 let read = try_read(stream, buffer);
-                if !is_blocked(&read) {
+                if !is_would_block(&read) {
                     return Poll::Ready(read);
                 }
             },
@@ -130,7 +130,7 @@ impl<'a> Socket<'a> {
         loop {
             ready!(self.raw_tcp().poll_write_ready(cx))?;
             let written = self.try_write(bytes);
-            if !is_blocked(&written) {
+            if !is_would_block(&written) {
                 return Poll::Ready(written);
             }
         }
@@ -214,7 +214,7 @@ impl<'a> Socket<'a> {
             }
             #[cfg(not(target_os = "linux"))]
             Self::Tcp(_) => {}
-            Self::Tunnel(channel) => channel.request_acknowledgement(),
+            Self::Tunnel(channel) => channel.request_quick_ack(),
         }
     }
 }

@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{
     calls::{
-        CallSample, CallSource, CounterReadContext, InstanceCallCounts, InstanceName,
-        SourceCallCounts, UndetectableErrors, Unit,
+        CallSample, CallSource, CallUnit, CounterReadContext, InstanceCallCounts, InstanceName,
+        SourceCallCounts, UndetectableErrors,
     },
     lock,
     plane::Counters,
@@ -40,7 +40,7 @@ const SOURCE_METERS_MAX: usize = 4096;
 /// If two connections from one IP address are at least this far apart, the second gets a new meter,
 /// since it may come from another container. Docker takes longer than this to reassign a
 /// container's address.
-const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
+const IP_REASSIGNMENT_TIME_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of replaced source meters that still have open connections.
 /// `REPLACED_CLOSED_METERS_MAX` limits those without. At either limit, a client address keeps its
 /// current meter instead of getting a new one.
@@ -90,7 +90,7 @@ struct SourceMeter {
     port: Weak<ServedPort>,
     /// Name of the port's service, kept for use after the port is closed.
     service: String,
-    unit: Unit,
+    unit: CallUnit,
     /// Time of the last new connection.
     connected: SystemTime,
 }
@@ -111,7 +111,7 @@ impl CallMeterRegistry {
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
             }
-            net::connections::control_group_of(protocol, client, to)
+            net::connections::socket_cgroup_id(protocol, client, to)
                 .map_or(CallerKey::Host, CallerKey::ControlGroup)
         } else {
             CallerKey::Host
@@ -196,7 +196,7 @@ impl SourceMeters {
     ) -> Arc<CallMeter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
-            Some(entry) if entry.may_have_another_client(now) => self.retire_meter(key),
+            Some(entry) if entry.may_have_reused_address(now) => self.retire_meter(key),
             None if self.current.len() >= SOURCE_METERS_MAX => key.1 = CallerKey::Host,
             _ => {}
         }
@@ -206,8 +206,8 @@ impl SourceMeters {
             port: Arc::downgrade(port),
             service: port.service(),
             unit: match (protocol, port.mode()) {
-                (Protocol::Udp, _) | (_, ProxyMode::Tcp) => Unit::Connections,
-                _ => Unit::Requests,
+                (Protocol::Udp, _) | (_, ProxyMode::Tcp) => CallUnit::Connections,
+                _ => CallUnit::Requests,
             },
             connected: now,
         });
@@ -246,9 +246,9 @@ impl SourceMeter {
         Arc::strong_count(&self.meter) as u64 - 1
     }
 
-    fn may_have_another_client(&self, now: SystemTime) -> bool {
-        let pause = now.duration_since(self.connected).unwrap_or_default();
-        matches!(self.client, CallerKey::Address(_)) && pause >= ADDRESS_REUSE_GAP_MIN
+    fn may_have_reused_address(&self, now: SystemTime) -> bool {
+        let gap = now.duration_since(self.connected).unwrap_or_default();
+        matches!(self.client, CallerKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
     }
 
     /// Moves this source's call counts to `all`. Returns whether the source still has open
@@ -278,8 +278,8 @@ impl SourceMeter {
             unit: self.unit,
             open,
             unseen: match self.unit {
-                Unit::Connections => UndetectableErrors::BUILTIN_PAYLOAD_ERRORS,
-                Unit::Requests => UndetectableErrors::NONE,
+                CallUnit::Connections => UndetectableErrors::BUILTIN_PAYLOAD_ERRORS,
+                CallUnit::Requests => UndetectableErrors::NONE,
             },
             ..self.meter.take_calls()
         }

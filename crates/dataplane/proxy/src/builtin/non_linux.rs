@@ -93,7 +93,7 @@ impl Redirects {
 
     pub(super) fn create_or_repair_table(&mut self) {}
 
-    pub(super) async fn firewall_changed(&mut self) {
+    pub(super) async fn wait_for_firewall_change(&mut self) {
         std::future::pending().await
     }
 

@@ -23,6 +23,6 @@ pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize>
 }
 
 /// Returns whether a socket operation failed with `WouldBlock`.
-pub(super) fn is_blocked<T>(outcome: &io::Result<T>) -> bool {
+pub(super) fn is_would_block<T>(outcome: &io::Result<T>) -> bool {
     matches!(outcome, Err(error) if error.kind() == ErrorKind::WouldBlock)
 }

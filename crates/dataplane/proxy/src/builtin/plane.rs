@@ -31,19 +31,19 @@ use super::{
 };
 use crate::{
     lock,
-    plane::{CheckSchedule, Counters, NextCheck, Plane, Report},
+    plane::{CheckSchedule, Counters, NextCheckTime, Plane, Report},
 };
 
 /// When the proxy runs inside the agent's process, it may use the file descriptor limit divided by
 /// this number.
-pub(super) const IN_AGENT_DESCRIPTORS_DIVISOR: usize = 4;
+pub(super) const IN_AGENT_FD_SHARE_DIVISOR: usize = 4;
 /// Initial and maximum backoff for early retries to open a port. After those, each periodic check
 /// retries.
 const BIND_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BIND_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle client connections stay open. This gives active clients
 /// time to get a response that asks them to reconnect.
-const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
+const HANDOVER_IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in
 /// between.
@@ -86,12 +86,12 @@ pub struct BuiltinPlane {
 impl Plane for BuiltinPlane {
     const NAME: &'static str = "proxy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.update(&tunnels.namespaces);
-        if !self.shared.tunnels.has_settings(tunnels) {
+        if !self.shared.tunnels.uses_same_settings(tunnels) {
             // Update the tunnel targets before the TLS keys: a peer whose handshake is waiting for
             // the keys requests its target immediately afterwards.
             self.shared.tunnel_targets.apply_settings(tunnels);
@@ -102,13 +102,15 @@ impl Plane for BuiltinPlane {
             .add_signals_for_routes(&view.routes);
         self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
-        self.shared.close_signals.close_disallowed(&view.routes);
+        self.shared
+            .close_signals
+            .close_outdated_connections(&view.routes);
         self.update_client_capacity();
         self.publish_status_of_ports(&changed);
         self.next_bind_retry()
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         let now = Instant::now();
         self.ports.run_maintenance(now).await;
         self.stand_ins.reopen_socket_if_needed();
@@ -142,11 +144,11 @@ impl Plane for BuiltinPlane {
         Some(Arc::new(self.meters()))
     }
 
-    async fn wait_for_event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheckTime {
         tokio::select! {
             () = self.shared.status_changed.notified() => self.publish_status(),
-            () = self.shared.shortage.notified() => self.close_idle(),
-            () = self.ports.firewall_changed() => return Some(tokio::time::Instant::now()),
+            () = self.shared.descriptor_shortage.notified() => self.close_idle(),
+            () = self.ports.wait_for_firewall_change() => return Some(tokio::time::Instant::now()),
         }
         None
     }
@@ -167,9 +169,7 @@ impl BuiltinPlane {
         bind: IpAddr,
         mut handover: Option<ListenerHandover>,
     ) -> Self {
-        let share = handover
-            .as_ref()
-            .map_or(IN_AGENT_DESCRIPTORS_DIVISOR, |_| 1);
+        let share = handover.as_ref().map_or(IN_AGENT_FD_SHARE_DIVISOR, |_| 1);
         let shared = Arc::new(ProxyState::new(
             options,
             descriptors::open_files_limit() / share,
@@ -196,8 +196,8 @@ impl BuiltinPlane {
     /// Also serves each open port at this second address, if the machine has it. Only for a plane
     /// that does not hand its sockets over.
     #[must_use]
-    pub fn with_secondary_address(mut self, twin_bind: IpAddr) -> Self {
-        self.ports.secondary_bind = Some(twin_bind);
+    pub fn with_secondary_address(mut self, secondary_bind: IpAddr) -> Self {
+        self.ports.secondary_bind = Some(secondary_bind);
         self
     }
 
@@ -223,7 +223,7 @@ impl BuiltinPlane {
     }
 
     /// Returns the time for another attempt to open ports, if one has failed.
-    fn next_bind_retry(&mut self) -> NextCheck {
+    fn next_bind_retry(&mut self) -> NextCheckTime {
         if !self.ports.has_failed_port() {
             self.retries.reset();
             return None;
@@ -231,7 +231,7 @@ impl BuiltinPlane {
         Some(
             self.retries
                 .pending_deadline()
-                .unwrap_or_else(|| self.retries.next_deadline()),
+                .unwrap_or_else(|| self.retries.start_next_delay()),
         )
     }
 
@@ -259,7 +259,7 @@ impl BuiltinPlane {
     fn publish_status(&self) {
         let published = self.status_tx.borrow().clone();
         let entries = self.ports.entries();
-        let news = entries.iter().filter(|((protocol, number), entry)| {
+        let changed = entries.iter().filter(|((protocol, number), entry)| {
             let published = published.ports_of_protocol(*protocol).get(number);
             entry.has_changed(published.map(Arc::as_ref))
         });
@@ -270,7 +270,7 @@ impl BuiltinPlane {
                 ports.map(move |number| (protocol, *number))
             });
         let gone = gone.filter(|number| !entries.contains_key(number));
-        let numbers: Vec<PortKey> = news.map(|(number, _)| *number).chain(gone).collect();
+        let numbers: Vec<PortKey> = changed.map(|(number, _)| *number).chain(gone).collect();
         self.publish_status_of_ports(&numbers);
     }
 
@@ -322,8 +322,8 @@ impl BuiltinPlane {
         // Ignore a send error: it means that the next proxy has exited, and clients are then
         // refused until another process listens.
         let _ = handover.successor_tx.send(listeners);
-        let relieved = handover.successor_ready.cancelled();
-        handover.stop.run_until_cancelled(relieved).await;
+        let successor_ready = handover.successor_ready.cancelled();
+        handover.stop.run_until_cancelled(successor_ready).await;
         self.stand_ins.close().await;
         self.ports.release_redirects().await;
         self.ports.close_all().await;
@@ -333,7 +333,7 @@ impl BuiltinPlane {
         self.shared.retiring.cancel();
         self.shared.connections.close();
         let mut outdated = std::pin::pin!(async {
-            tokio::time::sleep(IDLE_CLOSE_DELAY).await;
+            tokio::time::sleep(HANDOVER_IDLE_CLOSE_DELAY).await;
             handover.outdated.cancelled().await;
         });
         let mut has_homes = !self.routes.homes.is_empty();
@@ -374,7 +374,7 @@ impl BuiltinPlane {
                 connections = shared.connections.len(),
                 "closing proxy connections that are still open after the drain time"
             );
-            shared.cut_off.cancel();
+            shared.force_close.cancel();
             shared.connections.wait().await;
         }
         self.ports.remove_nft_tables().await;

@@ -52,7 +52,7 @@ pub(super) struct ProxyState {
     pub(super) meters: CallMeterRegistry,
     pub(super) close_signals: CloseSignals,
     /// Set to force-close all established connections.
-    pub(super) cut_off: CancelFlag,
+    pub(super) force_close: CancelFlag,
     /// Set when the proxy hands over its ports or stops. Clients in http and ws mode are then asked
     /// to reconnect.
     pub(super) retiring: CancelFlag,
@@ -67,13 +67,13 @@ pub(super) struct ProxyState {
     pub(super) accept_failures: AtomicU64,
     /// Rate-limits the logging of accept failures, since a cause such as a descriptor shortage
     /// makes every accept fail.
-    pub(super) accept_failure: Mutex<RepeatedFailure>,
+    pub(super) accept_failure_log: Mutex<RepeatedFailure>,
     /// Rate-limits the warning that clients have to wait for capacity.
-    pub(super) crowding: Mutex<RepeatedFailure>,
+    pub(super) capacity_warning: Mutex<RepeatedFailure>,
     /// Number of listeners and HTTP/2 requests that wait for a permit because the proxy is full.
-    pub(super) crowded_ports: AtomicU64,
+    pub(super) permit_waiters: AtomicU64,
     /// Signals a descriptor shortage, upon which idle connections to endpoints are closed.
-    pub(super) shortage: Notify,
+    pub(super) descriptor_shortage: Notify,
 }
 
 impl ProxyState {
@@ -101,14 +101,14 @@ impl ProxyState {
             namespaces: ContainerNamespaces::new(),
             meters: CallMeterRegistry::default(),
             close_signals: CloseSignals::default(),
-            cut_off: CancelFlag::default(),
+            force_close: CancelFlag::default(),
             host: Mutex::default(),
             status_changed: Notify::new(),
             accept_failures: AtomicU64::new(0),
-            accept_failure: Mutex::default(),
-            crowding: Mutex::default(),
-            crowded_ports: AtomicU64::new(0),
-            shortage: Notify::new(),
+            accept_failure_log: Mutex::default(),
+            capacity_warning: Mutex::default(),
+            permit_waiters: AtomicU64::new(0),
+            descriptor_shortage: Notify::new(),
         }
     }
 
@@ -140,7 +140,7 @@ impl ProxyState {
 
     /// Returns whether any client waits for a permit because the proxy is full.
     pub(super) fn has_waiting_clients(&self) -> bool {
-        self.crowded_ports.load(Relaxed) > 0
+        self.permit_waiters.load(Relaxed) > 0
     }
 
     /// Admits a UDP session for the service port or instance at `address`: see
@@ -154,16 +154,16 @@ impl ProxyState {
     /// Requests that idle connections to endpoints be closed, and waits briefly for a free file
     /// descriptor.
     pub(super) async fn wait_for_descriptor(&self) {
-        self.shortage.notify_one();
+        self.descriptor_shortage.notify_one();
         tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
     /// Logs a recovery message once accepts no longer fail, or clients no longer wait for capacity.
     pub(super) fn log_recovery(&self, now: Instant) {
-        if let Some(failures) = lock(&self.accept_failure).take_if_resolved(now) {
+        if let Some(failures) = lock(&self.accept_failure_log).take_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");
         }
-        if let Some(waits) = lock(&self.crowding).take_if_resolved(now) {
+        if let Some(waits) = lock(&self.capacity_warning).take_if_resolved(now) {
             tracing::info!(waits, "the proxy has free connections again");
         }
     }
@@ -178,14 +178,14 @@ pub(super) async fn acquire_client_permit(
     if let Ok(permit) = capacity.permits.clone().try_acquire_owned() {
         return Some(permit);
     }
-    if lock(&shared.crowding).record_failure(Instant::now()) {
+    if lock(&shared.capacity_warning).record_failure(Instant::now()) {
         tracing::warn!(
             %address,
             open_files_limit = sys::process::descriptors::open_files_limit(),
             "all {} connections of the proxy are in use; new ones wait", capacity.max_clients()
         );
     }
-    let _waiting = CountGuard::new(&shared.crowded_ports);
+    let _waiting = CountGuard::new(&shared.permit_waiters);
     // Fails only if the semaphore is closed, which never happens.
     capacity.permits.clone().acquire_owned().await.ok()
 }

@@ -38,16 +38,16 @@ const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
 /// Disables Nagle's algorithm and enables TCP keep-alive. With `unheard_max`, dead peers are
 /// detected sooner: it is passed to [`set_user_timeout`]. Errors are only logged, since a socket
 /// that rejects these options also fails on its first read or write.
-pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duration>) {
+pub(super) fn set_socket_options(stream: &TcpStream, user_timeout: Option<Duration>) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set options of a socket");
     }
-    let keepalive = match unheard_max {
+    let keepalive = match user_timeout {
         None => TCP_KEEPALIVE_DEFAULT,
         Some(_) => TCP_KEEPALIVE_SHORT,
     };
     set_keepalive(stream, &keepalive);
-    set_user_timeout(stream, unheard_max);
+    set_user_timeout(stream, user_timeout);
 }
 
 /// Makes a connection fail quickly if the endpoint's host stops sending ACKs. This lasts until
@@ -67,13 +67,13 @@ pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
 /// Sets `TCP_USER_TIMEOUT`: the connection fails when the peer accepts no data for `unheard_max`.
 /// `None` selects the system's default, about 15 minutes on Linux. The timeout detects a lost peer,
 /// but also hits a live peer that stops reading, once its receive buffer is full.
-pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>) {
+pub(super) fn set_user_timeout(stream: &TcpStream, user_timeout: Option<Duration>) {
     #[cfg(target_os = "linux")]
-    if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(unheard_max) {
+    if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(user_timeout) {
         tracing::debug!(%error, "cannot set the timeout of a connection");
     }
     #[cfg(not(target_os = "linux"))]
-    let _ = (stream, unheard_max);
+    let _ = (stream, user_timeout);
 }
 
 /// Fails with `TimedOut` if `step` takes longer than `limit`.

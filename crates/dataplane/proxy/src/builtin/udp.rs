@@ -31,7 +31,7 @@ use super::{
     balance::SelectedEndpoint,
     limits::udp_sessions::SessionSlot,
     metrics::call_meter::CallMeter,
-    nonblocking::is_blocked,
+    nonblocking::is_would_block,
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
@@ -162,7 +162,7 @@ impl ServiceSocket {
     /// Sets `SO_REUSEADDR`, so that a later socket can bind this port. Closing this socket may not
     /// free the port: if a proxy of an older release handed it over, that proxy keeps its copy open
     /// until its last TCP connection ends.
-    pub(super) fn allow_rebind(&self) {
+    pub(super) fn set_reuse_address(&self) {
         let _ = SockRef::from(&self.socket).set_reuse_address(true);
     }
 
@@ -242,7 +242,7 @@ impl UdpRelay {
     /// endpoint once a preferred endpoint is available again. Their clients get a new session, and
     /// replies to the old session are still relayed.
     fn prune_sessions(&mut self, now: Instant) {
-        let outranked = self.port.pool.unneeded_reserve_endpoints(now);
+        let outranked = self.port.pool.unneeded_failover_endpoints(now);
         self.sessions.retain(|_, session| {
             let association = session.association();
             association
@@ -337,10 +337,10 @@ impl UdpRelay {
             origin,
             is_admitted,
             target: Mutex::new(Some(target)),
-            seat: self.shared.admit_udp_session(self.port.address)?,
+            slot: self.shared.admit_udp_session(self.port.address)?,
             has_sent_one_datagram: AtomicBool::new(true),
         });
-        if !session.may_proceed(&self.port, &self.shared) {
+        if !session.passes_access_check(&self.port, &self.shared) {
             return None;
         }
         self.port.counts.total.fetch_add(1, Relaxed);
@@ -379,7 +379,7 @@ struct UdpSession {
     is_admitted: bool,
     /// The session's current endpoint; `None` after the session has ended.
     target: Mutex<Option<SessionTarget>>,
-    seat: SessionSlot,
+    slot: SessionSlot,
     /// Whether the client has sent only one datagram.
     has_sent_one_datagram: AtomicBool,
 }
@@ -403,7 +403,7 @@ impl UdpSession {
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since its datagram arrived.
-    fn may_proceed(&self, port: &ServedPort, shared: &ProxyState) -> bool {
+    fn passes_access_check(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted
             || !port.gate.is_private()
             || admit_private_client(self.origin, port, shared)
@@ -414,13 +414,13 @@ impl UdpSession {
         let mut target = lock(&self.target);
         let target = target
             .as_mut()
-            .filter(|_| !self.seat.eviction_flag().is_cancelled());
+            .filter(|_| !self.slot.eviction_flag().is_cancelled());
         let Some(target) =
             target.filter(|target| !target.association.endpoint.upstream().is_retired())
         else {
             return false;
         };
-        self.seat.record_datagram(Instant::now());
+        self.slot.record_datagram(Instant::now());
         target.association.send(datagram, port);
         let is_next = std::mem::replace(&mut target.batch, batch) != batch;
         if is_next && !target.association.refused.is_cancelled() {
@@ -447,7 +447,7 @@ impl UdpSession {
         ) else {
             return false;
         };
-        if !self.may_proceed(port, shared) {
+        if !self.passes_access_check(port, shared) {
             return false;
         }
         for datagram in &target.latest {
@@ -547,7 +547,7 @@ pub(super) fn send_to_instance(
     instance: Destination,
     datagram: &[u8],
 ) -> io::Result<usize> {
-    net::address_ownership::verify_ownership(instance.residence, socket)?;
+    net::address_ownership::verify_ownership(instance.address_ownership, socket)?;
     // Send directly: `try_send` fails until tokio has seen that the socket is writable.
     SockRef::from(socket).send(datagram)
 }
@@ -558,7 +558,7 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
         Some(error) => Err(error),
         None => Err(io::ErrorKind::WouldBlock.into()),
     });
-    if is_blocked(&checked) {
+    if is_would_block(&checked) {
         Ok(())
     } else {
         checked
@@ -567,11 +567,11 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
 
 /// Reads one reply from an instance and calls `pass` with it. Fails with `WouldBlock` if there is
 /// none.
-pub(super) fn receive_reply(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
+pub(super) fn receive_reply(socket: &UdpSocket, on_reply: impl FnOnce(&[u8])) -> io::Result<()> {
     REPLY_BUFFER.with_borrow_mut(|buffer| {
         socket
             .try_recv(buffer)
-            .map(|length| pass(&buffer[..length]))
+            .map(|length| on_reply(&buffer[..length]))
     })
 }
 
@@ -595,14 +595,14 @@ pub(super) fn connect_udp_socket(
     let instance = destination.address;
     let bind =
         |instance: SocketAddr| std::net::UdpSocket::bind(unspecified_source_for(instance.ip()));
-    let entrance = shared.namespaces.get(instance.ip());
-    let (socket, instance) = net::namespace::socket_in_namespace(instance, entrance, bind)
+    let namespace = shared.namespaces.get(instance.ip());
+    let (socket, instance) = net::namespace::socket_in_namespace(instance, namespace, bind)
         .inspect_err(|error| {
             if is_out_of_sockets(error) {
                 shared.sessions.evict_batch();
             }
         })?;
-    net::address_ownership::bind_to_bridge(destination.residence, &socket, instance);
+    net::address_ownership::bind_to_bridge(destination.address_ownership, &socket, instance);
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -637,34 +637,34 @@ struct ReplyRelay {
 impl ReplyRelay {
     async fn relay(self) {
         let port = &self.guard.port;
-        let seat = &self.session.seat;
+        let slot = &self.session.slot;
         // Endpoints that have refused the latest datagrams.
         let mut tried = Vec::new();
         let mut has_reply = false;
         while let Some(association) = self.session.association() {
             let left = self
                 .idle_timeout()
-                .saturating_sub(seat.idle_time(Instant::now()));
+                .saturating_sub(slot.idle_time(Instant::now()));
             if left.is_zero() || self.socket.strong_count() == 0 {
                 break;
             }
             let has_relay = !self.relay_stop.is_cancelled();
             // While the port's relay runs and no endpoint has failed, sleep until the idle timeout.
             // Otherwise wake up periodically.
-            let pause = match has_relay && tried.is_empty() {
+            let delay = match has_relay && tried.is_empty() {
                 true => left,
                 false => left.min(SESSION_CHECK_INTERVAL),
             };
             let outcome = tokio::select! {
                 passed = self.relay_one_reply(&association) => passed,
                 () = association.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
-                () = tokio::time::sleep(pause) => {
+                () = tokio::time::sleep(delay) => {
                     tried.clear();
                     continue;
                 }
                 () = self.relay_stop.cancelled(), if has_relay => continue,
-                () = seat.eviction_flag().cancelled() => break,
-                () = self.shared.cut_off.cancelled() => break,
+                () = slot.eviction_flag().cancelled() => break,
+                () = self.shared.force_close.cancelled() => break,
                 () = self.shared.closing.cancelled(), if !self.shared.closing.is_cancelled() => continue,
             };
             match outcome {
@@ -701,7 +701,7 @@ impl ReplyRelay {
         // Close the socket to the endpoint now, since the relay may keep the session in its map for
         // a while.
         *lock(&self.session.target) = None;
-        seat.release();
+        slot.release();
     }
 
     fn idle_timeout(&self) -> Duration {
@@ -717,8 +717,8 @@ impl ReplyRelay {
     /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused
     /// a datagram. Cancel safe.
     async fn relay_one_reply(&self, association: &EndpointAssociation) -> io::Result<()> {
-        let pass = |reply: &[u8]| {
-            self.session.seat.record_datagram(Instant::now());
+        let on_reply = |reply: &[u8]| {
+            self.session.slot.record_datagram(Instant::now());
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
@@ -730,7 +730,7 @@ impl ReplyRelay {
         let socket = match &association.transport {
             DatagramTransport::Socket(socket) => socket,
             DatagramTransport::Tunnel(session) => {
-                return session.receive().await.map(|reply| pass(&reply));
+                return session.receive().await.map(|reply| on_reply(&reply));
             }
         };
         socket.ready(Interest::READABLE | Interest::ERROR).await?;
@@ -740,6 +740,6 @@ impl ReplyRelay {
             let _target = lock(&self.session.target);
             take_error(socket).inspect_err(|_| association.refused.cancel())?;
         }
-        receive_reply(socket, pass)
+        receive_reply(socket, on_reply)
     }
 }

@@ -40,7 +40,7 @@ pub struct SourceCallCounts {
     /// Origin of the calls.
     pub source: CallSource,
     /// Whether the calls are requests or connections.
-    pub unit: Unit,
+    pub unit: CallUnit,
     /// Number of calls.
     pub total: u64,
     /// Number of calls that failed, each counted once. Includes calls that began before the last
@@ -106,7 +106,7 @@ impl InstanceName {
 
     /// Returns the instance to which the calls to `address` between two counter readings belong,
     /// given the routes at both readings.
-    pub fn between_readings(
+    pub fn at_address_across_readings(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
         address: SocketAddr,
@@ -154,7 +154,8 @@ pub enum CallSource {
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum Unit {
+#[schemars(rename = "Unit")]
+pub enum CallUnit {
     /// TCP connections and UDP sessions.
     #[default]
     Connections,

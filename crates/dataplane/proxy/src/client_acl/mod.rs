@@ -44,9 +44,9 @@ pub struct ClientAcl {
 
 impl ClientAcl {
     /// Creates an ACL that admits this host, its containers, and the `named` clients.
-    pub fn new(named: &[AllowedClient]) -> Self {
+    pub fn new(allowed: &[AllowedClient]) -> Self {
         Self {
-            allowed_clients: named.to_vec(),
+            allowed_clients: allowed.to_vec(),
             topology: Mutex::new(RouteCache::new(HostKernel)),
             failure: Mutex::default(),
         }

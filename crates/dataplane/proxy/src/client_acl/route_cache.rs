@@ -87,14 +87,14 @@ impl<K: RoutingSource> RouteCache<K> {
 
     pub(super) fn next_hop(&mut self, mut address: SocketAddr) -> io::Result<NextHop> {
         address.set_port(0);
-        if let Some(way) = self.next_hops.get(&address) {
-            return Ok(*way);
+        if let Some(next_hop) = self.next_hops.get(&address) {
+            return Ok(*next_hop);
         }
-        let way = self.kernel.next_hop(address)?;
+        let next_hop = self.kernel.next_hop(address)?;
         if self.next_hops.len() < CACHED_NEXT_HOPS_MAX {
-            self.next_hops.insert(address, way);
+            self.next_hops.insert(address, next_hop);
         }
-        Ok(way)
+        Ok(next_hop)
     }
 
     /// Returns the interface with this index; `None` if it does not exist or is a bridge with

@@ -43,7 +43,7 @@ impl ClientAddress {
 
     /// Returns whether the client can be recognised as a process on this host without a system
     /// call. That is true for most clients that connect to the proxy's `bind` address.
-    pub fn is_obviously_local(self, bind: IpAddr) -> bool {
+    pub fn is_local_by_address(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
         is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK_INDEX)
@@ -56,13 +56,13 @@ impl ClientAddress {
 /// When a kernel query fails.
 pub(super) fn is_client_allowed(
     client: ClientAddress,
-    named: &[AllowedClient],
+    allowed: &[AllowedClient],
     host: Option<IpAddr>,
     topology: &mut RouteCache<impl RoutingSource>,
 ) -> io::Result<bool> {
     let mut rules = AccessCheck {
         client,
-        named,
+        allowed,
         host,
         topology,
     };
@@ -74,7 +74,7 @@ pub(super) fn is_client_allowed(
 
 struct AccessCheck<'a, K> {
     client: ClientAddress,
-    named: &'a [AllowedClient],
+    allowed: &'a [AllowedClient],
     host: Option<IpAddr>,
     topology: &'a mut RouteCache<K>,
 }
@@ -126,15 +126,17 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
 
     fn is_in_allowed_network(&self) -> bool {
         let ip = self.client.ip();
-        self.named.iter().any(|named| named.matches_address(ip))
+        self.allowed
+            .iter()
+            .any(|allowed| allowed.matches_address(ip))
     }
 
     fn is_allowed_interface(&mut self, index: u32) -> io::Result<bool> {
         let Some(interface) = self.topology.interface(index, self.host)? else {
             return Ok(false);
         };
-        let mut named = self.named.iter();
-        Ok(named.any(|named| named.matches_interface(&interface.name)))
+        let mut allowed = self.allowed.iter();
+        Ok(allowed.any(|allowed| allowed.matches_interface(&interface.name)))
     }
 
     fn leads_to_containers(&mut self, index: u32) -> io::Result<bool> {

@@ -186,7 +186,7 @@ fn bind_address_and_loopback_need_no_question() {
         (datagram(BIND, LOOPBACK_INDEX, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
-        assert_eq!(client.is_obviously_local(ip(BIND)), expected, "{client:?}");
+        assert_eq!(client.is_local_by_address(ip(BIND)), expected, "{client:?}");
     }
 }
 

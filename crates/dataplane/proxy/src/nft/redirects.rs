@@ -41,7 +41,7 @@ use net::linux::nft::{
     managed_table::ManagedTable,
     socket::{NftConnection, NftError},
     table::{
-        self, PROTOCOL_AND_PORT_TYPE, Ruleset, SetElements, decode_socket_address,
+        self, PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, decode_socket_address,
         encode_socket_address, protocol_and_port_key,
     },
 };
@@ -72,13 +72,13 @@ pub(crate) struct Redirects {
     /// The port number to which each UDP port was last redirected. Initially read from the previous
     /// proxy's table.
     last_udp: RedirectTargets,
-    fault: Option<String>,
+    last_error: Option<String>,
     /// Subscription to nftables changes. Created when the first port is added, if the process has
     /// the privilege.
     changes: Option<ChangeSubscription>,
     /// Sends the current targets to the task [`run_conntrack_cleanup`]; `None` until there is a UDP
     /// port.
-    sweeps_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
+    cleanup_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
 }
 
 impl Redirects {
@@ -91,14 +91,14 @@ impl Redirects {
         Self {
             bind,
             name,
-            table: ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_redirect_rules),
+            table: ManagedTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules),
             guard: SteeringGuard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
-            last_udp: udp_redirections(&inherited).collect(),
-            fault: None,
+            last_udp: redirected_udp_targets(&inherited).collect(),
+            last_error: None,
             changes: None,
-            sweeps_tx: None,
+            cleanup_tx: None,
         }
     }
 
@@ -116,7 +116,7 @@ impl Redirects {
         is_required: bool,
     ) {
         let has_udp_changed = !udp_targets(&targets).eq(udp_targets(&self.targets));
-        self.last_udp.extend(udp_redirections(&targets));
+        self.last_udp.extend(redirected_udp_targets(&targets));
         self.targets = Arc::new(targets);
         if self.changes.is_none() && self.table_targets().next().is_some() {
             self.changes = ChangeSubscription::subscribe().ok();
@@ -142,7 +142,7 @@ impl Redirects {
 
     /// Waits until any process has changed nf_tables. The caller should then check the table, since
     /// Docker's DNAT rules may take the clients until it is repaired. Cancel safe.
-    pub(crate) async fn firewall_changed(&mut self) {
+    pub(crate) async fn wait_for_firewall_change(&mut self) {
         match &mut self.changes {
             Some(changes) => changes.next().await,
             None => std::future::pending().await,
@@ -166,7 +166,7 @@ impl Redirects {
         }
         let mut targets = self.targets.iter();
         let is_translating = targets.any(|((_, port), target)| port != target);
-        self.fault = match rebuilt {
+        self.last_error = match rebuilt {
             Err(error) => Some(error.to_string()),
             Ok(_) if is_translating && conntrack::is_loopback_untracked(self.bind) => {
                 Some(NO_CONNTRACK_MESSAGE.to_owned())
@@ -177,20 +177,20 @@ impl Redirects {
 
     /// Returns the reason why packets are not redirected, as of the last check.
     pub(crate) fn failure_reason(&self) -> Option<String> {
-        self.fault.clone()
+        self.last_error.clone()
     }
 
     /// Removes all redirects, unless the next proxy has already replaced them. Also deletes stale
     /// UDP conntrack entries, so that existing senders are routed by whichever rules remain.
     pub(crate) async fn clear_redirects(&mut self) {
-        self.sweeps_tx = None;
+        self.cleanup_tx = None;
         self.changes = None;
         self.guard.remove_table();
         if let Err(error) = self.table.update_if_owned(Some(SetElements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
-        if udp_redirections(&targets).next().is_some() {
+        if redirected_udp_targets(&targets).next().is_some() {
             let (bind, current) = (self.bind, read_targets(&self.name).unwrap_or_default());
             drop(
                 sys::task::spawn_blocking(move || delete_stale_conntrack_entries(bind, &current))
@@ -253,12 +253,12 @@ impl Redirects {
     /// Asks the cleanup task to delete the UDP conntrack entries that do not point to the current
     /// targets.
     fn request_conntrack_cleanup(&mut self) {
-        if self.sweeps_tx.is_none() && udp_targets(&self.targets).next().is_some() {
+        if self.cleanup_tx.is_none() && udp_targets(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
             sys::task::spawn(run_conntrack_cleanup(self.bind, sweeps_rx));
-            self.sweeps_tx = Some(sweeps_tx);
+            self.cleanup_tx = Some(sweeps_tx);
         }
-        if let Some(sweeps_tx) = &self.sweeps_tx {
+        if let Some(sweeps_tx) = &self.cleanup_tx {
             sweeps_tx.send_replace(self.targets.clone());
         }
     }
@@ -272,7 +272,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_redirect_rules);
+    let mut table = ManagedTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules);
     let tried = table
         .update(Some(SetElements::new()))
         .and_then(|()| table.update(None));
@@ -306,7 +306,7 @@ fn udp_targets(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey, u16)
 }
 
 /// Returns the UDP ports whose socket is bound to a different port number.
-fn udp_redirections(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey, u16)> {
+fn redirected_udp_targets(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey, u16)> {
     udp_targets(targets).filter(|((_, port), target)| ![0, *port].contains(target))
 }
 
@@ -378,7 +378,7 @@ fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     Ok(targets.collect())
 }
 
-fn add_redirect_rules(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_redirect_rules(ruleset: &TableSpec, batch: &mut Batch) {
     let comment = owner_comment();
     ruleset.add_set(
         batch,

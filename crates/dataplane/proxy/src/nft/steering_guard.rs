@@ -29,7 +29,7 @@ use net::linux::nft::{
         TCP_FLAGS_OFFSET,
     },
     managed_table::ManagedTable,
-    table::{PROTOCOL_AND_PORT_TYPE, Ruleset, SetElements, protocol_and_port_key},
+    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, protocol_and_port_key},
 };
 use net::linux::sock_diag::listening_sockets;
 
@@ -56,7 +56,7 @@ impl SteeringGuard {
         let table = guard_table_name(gossip_port);
         Self {
             table: Some(ManagedTable::new(
-                Ruleset { table, bind },
+                TableSpec { table, bind },
                 PORT_SET_NAME,
                 add_guard_rules,
             )),
@@ -117,7 +117,7 @@ pub(super) fn guard_table_name(gossip_port: u16) -> String {
     format!("{}_guard", table_name(gossip_port))
 }
 
-fn add_guard_rules(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_guard_rules(ruleset: &TableSpec, batch: &mut Batch) {
     ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
     let comment = owner_comment();
     let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {

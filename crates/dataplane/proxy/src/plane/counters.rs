@@ -27,6 +27,6 @@ pub trait Counters: Debug + Send + Sync {
     /// only one reader.
     fn take_calls<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        context: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>>;
 }

@@ -33,7 +33,7 @@ pub use self::{
 
 /// Time at which a data plane needs an extra check, before the next periodic one. Any check that
 /// runs earlier cancels the request.
-pub type NextCheck = Option<Instant>;
+pub type NextCheckTime = Option<Instant>;
 
 /// A data plane: something that carries service traffic, such as the built-in proxy or HAProxy. Its
 /// control loop calls one method at a time, lets it complete, and then publishes the plane's
@@ -45,11 +45,11 @@ pub trait Plane: Send + 'static {
 
     /// Applies the newest routing update, whose routes may be unchanged. Until the first call, the
     /// routes of the previous agent stay in force.
-    fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheck> + Send;
+    fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Compares the data plane with the last applied routes, repairs differences, and retries
     /// failed steps. May be called before the first `apply`.
-    fn check_and_repair(&mut self) -> impl Future<Output = NextCheck> + Send;
+    fn check_and_repair(&mut self) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
     /// takes over.
@@ -66,7 +66,7 @@ pub trait Plane: Send + 'static {
 
     /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be
     /// cancel safe.
-    fn wait_for_event(&mut self) -> impl Future<Output = NextCheck> + Send {
+    fn wait_for_event(&mut self) -> impl Future<Output = NextCheckTime> + Send {
         std::future::pending()
     }
 
@@ -85,7 +85,7 @@ pub struct CheckSchedule {
     pub retries: Backoff,
     /// Whether routing updates and checks continue while this host is leaving the cluster; true by
     /// default.
-    pub follows_departure: bool,
+    pub runs_while_leaving: bool,
 }
 
 impl Default for CheckSchedule {
@@ -94,7 +94,7 @@ impl Default for CheckSchedule {
         Self {
             interval,
             retries: Backoff::new(interval / 5, interval),
-            follows_departure: true,
+            runs_while_leaving: true,
         }
     }
 }
@@ -160,7 +160,7 @@ impl PlaneRunner {
             let requested = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => break,
-                () = self.leaving.cancelled(), if !schedule.follows_departure => break,
+                () = self.leaving.cancelled(), if !schedule.runs_while_leaving => break,
                 Some(view) = next_view => {
                     // Apply nothing until this agent has started routing. Until then, the routes of
                     // the previous agent stay in force.
@@ -183,7 +183,7 @@ impl PlaneRunner {
                 let requested = plane.check_and_repair().await;
                 let has_failed = self.publish_report(&plane, &mut reporter);
                 due = if has_failed {
-                    schedule.retries.next_deadline()
+                    schedule.retries.start_next_delay()
                 } else {
                     schedule.retries.reset();
                     Instant::now() + schedule.interval

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use routes::Intake;
+use routes::InterceptionMode;
 
 /// Whether the built-in proxy of an earlier agent is still running, and which ports it holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,13 +13,13 @@ pub enum PreviousProxy {
     Absent,
     /// The earlier proxy is running, and keeps these TCP ports until another data plane serves
     /// them.
-    Running(BTreeMap<u16, Intake>),
+    Running(BTreeMap<u16, InterceptionMode>),
 }
 
 impl PreviousProxy {
     /// Returns the interception mode in which the previous proxy serves `port`; `None` if that
     /// proxy no longer holds the port.
-    pub fn retained_port_mode(&self, port: u16) -> Option<Intake> {
+    pub fn held_port_interception(&self, port: u16) -> Option<InterceptionMode> {
         match self {
             Self::Absent => None,
             Self::Running(ports) => ports.get(&port).copied(),

@@ -216,17 +216,17 @@ impl Reports {
     /// cannot be read.
     pub async fn take_calls(
         &self,
-        reading: CounterReadContext<'_>,
+        context: CounterReadContext<'_>,
     ) -> (CallSample, Option<String>) {
-        let (counters, mut calls, mut trouble) = (self.counters(), CallSample::default(), None);
-        let readings = counters.iter().map(|counters| counters.take_calls(reading));
+        let (counters, mut calls, mut last_error) = (self.counters(), CallSample::default(), None);
+        let readings = counters.iter().map(|counters| counters.take_calls(context));
         for outcome in join_all(readings).await {
             match outcome {
                 Ok(more) => calls.add(more),
-                Err(reason) => trouble = Some(reason),
+                Err(reason) => last_error = Some(reason),
             }
         }
-        (calls, trouble)
+        (calls, last_error)
     }
 
     /// Returns the traffic of all data planes until now.

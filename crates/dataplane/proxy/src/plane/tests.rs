@@ -34,13 +34,13 @@ impl Recorder {
 impl Plane for Recorder {
     const NAME: &'static str = "recorder";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
+    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
         self.record(&format!("apply {}", view.routes.number));
         tokio::time::sleep(Duration::from_millis(600)).await;
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheckTime {
         self.record("check");
         None
     }
@@ -61,7 +61,7 @@ impl Plane for Recorder {
 
     fn schedule(&self) -> CheckSchedule {
         CheckSchedule {
-            follows_departure: false,
+            runs_while_leaving: false,
             ..CheckSchedule::default()
         }
     }

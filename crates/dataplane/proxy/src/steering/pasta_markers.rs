@@ -23,7 +23,7 @@ const PASTA_BINARY_PATHS: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"]
 pub(super) struct PastaMarkers {
     by_port: BTreeMap<u16, Option<Socket>>,
     /// Whether some markers are missing for lack of file descriptors.
-    is_short: bool,
+    lacks_descriptors: bool,
 }
 
 impl PastaMarkers {
@@ -51,18 +51,18 @@ impl PastaMarkers {
         }
         // Compute how many descriptors the markers may use: reserve a quarter of the limit for
         // clients, and one for each port's listener.
-        let room = (sys::process::descriptors::open_files_limit() / 4 * 3)
+        let descriptor_budget = (sys::process::descriptors::open_files_limit() / 4 * 3)
             .saturating_sub(self.by_port.len());
-        let is_short = self.by_port.len() > room;
-        if is_short && !self.is_short {
+        let is_short = self.by_port.len() > descriptor_budget;
+        if is_short && !self.lacks_descriptors {
             tracing::warn!(
                 remedy = "raise the limit of open files",
                 "containers with pasta may not reach all service ports"
             );
         }
-        self.is_short = is_short;
+        self.lacks_descriptors = is_short;
         for (index, (port, marker)) in self.by_port.iter_mut().enumerate() {
-            if index >= room {
+            if index >= descriptor_budget {
                 *marker = None;
             } else if marker.is_none() {
                 *marker = bind_marker(SocketAddr::new(bind, *port)).ok();

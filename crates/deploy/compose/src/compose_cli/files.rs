@@ -64,9 +64,9 @@ impl ComposeFiles {
         texts.any(|text| text.lines().any(|line| line.starts_with("name:")))
     }
 
-    pub fn find(flagged: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
+    pub fn find(from_flags: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
         let (mut of_user, selection) = match compose_file_variable(variables) {
-            _ if !flagged.is_empty() => (flagged.to_vec(), FileSelection::Flags),
+            _ if !from_flags.is_empty() => (from_flags.to_vec(), FileSelection::Flags),
             Some(listed) => (listed.clone(), FileSelection::Variable(listed)),
             None => (
                 find_by_default_names().unwrap_or_default(),
@@ -175,7 +175,7 @@ impl ComposeFiles {
     }
 
     /// Returns the user's files, followed by `last`.
-    pub fn user_files_with(&self, last: &Path) -> Vec<PathBuf> {
+    pub fn user_files_followed_by(&self, last: &Path) -> Vec<PathBuf> {
         [&self.user_files[..], &[last.to_owned()]].concat()
     }
 
@@ -245,7 +245,7 @@ impl ComposeFiles {
 }
 
 /// The temporary name under which a process writes the new override file.
-pub(crate) fn draft_name(process: &str) -> String {
+pub(crate) fn temporary_override_name(process: &str) -> String {
     format!(".{ALTERNATE_OVERRIDE_PREFIX}-{process}.yaml")
 }
 
@@ -254,7 +254,7 @@ impl OverrideFile {
     /// variable values, so the file gets the owner and mode of the env file. If variables were
     /// forwarded from a shell, only its owner can read it.
     pub fn write_draft(&self, text: &str, files: &ComposeFiles) -> Result<DraftFile, Error> {
-        let name = draft_name(&std::process::id().to_string());
+        let name = temporary_override_name(&std::process::id().to_string());
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
             let mode = if files.has_forwarded_variables {

@@ -33,8 +33,8 @@ pub(super) fn binary_fingerprints() -> Option<Vec<String>> {
         .into_iter()
         .chain(PLUGIN_DIRECTORIES.map(PathBuf::from))
         .chain(path);
-    let stamps = Vec::from_iter(
+    let fingerprints = Vec::from_iter(
         directories.filter_map(|directory| file_fingerprint(&directory.join(COMPOSE_BINARY_NAME))),
     );
-    (!stamps.is_empty()).then_some(stamps)
+    (!fingerprints.is_empty()).then_some(fingerprints)
 }

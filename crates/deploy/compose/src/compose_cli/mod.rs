@@ -42,7 +42,7 @@ const FIRST_VERSION_WITHOUT_DEPENDENCY_HASH: [u32; 3] = [2, 29, 3];
 pub struct Compose {
     line: CommandLine,
     env_files: Vec<PathBuf>,
-    answers: Rc<RefCell<OutputCache>>,
+    cache: Rc<RefCell<OutputCache>>,
     /// Fingerprints of the Compose binaries, or `None` if their location is unknown.
     installation: Option<Vec<String>>,
     /// Fingerprints of all files from which Compose reads the project. Only `sidecar up` knows
@@ -61,13 +61,13 @@ impl Compose {
         project: Option<&str>,
         env_files: &[PathBuf],
         environment: &Environment,
-        answers: Rc<RefCell<OutputCache>>,
+        cache: Rc<RefCell<OutputCache>>,
     ) -> Result<Self, Error> {
         let mut cause = "neither `docker compose` nor `docker-compose` could be run".to_owned();
         let mut compose = Self {
             line: CommandLine::default(),
             env_files: env_files.to_vec(),
-            answers,
+            cache,
             installation: installation::binary_fingerprints(),
             inputs: None,
             profiles: BTreeSet::new(),
@@ -75,8 +75,8 @@ impl Compose {
         };
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let line = CommandLine::new(program).with_args(["version", "--short"]);
-            let question = compose.binary_cache_key(CacheTopic::Version, &line.args);
-            let Ok(version) = compose.cached_stdout(Some(question), &line, &[]).await else {
+            let key = compose.installation_cache_key(CacheTopic::Version, &line.args);
+            let Ok(version) = compose.cached_stdout(Some(key), &line, &[]).await else {
                 continue;
             };
             let numbers = version
@@ -127,7 +127,7 @@ impl Compose {
         let mut variables = Variables {
             env_files: self.env_files.clone(),
             forwarded: self.line.environment.clone(),
-            of_compose: None,
+            environment_output: None,
         };
         let files = variables.env_file_paths(directory);
         if !variables.may_need_compose_lookup(wanted, &files) {
@@ -146,8 +146,8 @@ impl Compose {
             "config",
             "--environment",
         ]);
-        let question = self.files_cache_key(&line.args, &files);
-        variables.of_compose = self.cached_stdout(Some(question), &line, empty).await.ok();
+        let key = self.files_cache_key(&line.args, &files);
+        variables.environment_output = self.cached_stdout(Some(key), &line, empty).await.ok();
         variables
     }
 
@@ -170,8 +170,8 @@ impl Compose {
         let line = self
             .command_with_files(&files.user_files)
             .with_args(["config", "--services"]);
-        let question = self.project_cache_key("active", &files.user_files, "");
-        if let Ok(listed) = self.cached_stdout(question, &line, &[]).await {
+        let key = self.project_cache_key("active", &files.user_files, "");
+        if let Ok(listed) = self.cached_stdout(key, &line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
             // Compose rejected the project: a service depends on one in an inactive profile, which
@@ -208,9 +208,9 @@ impl Compose {
                 cause,
             )
         };
-        let question = self.project_cache_key("validate", &files.user_files, text);
+        let key = self.project_cache_key("validate", &files.user_files, text);
         let validated = self
-            .load_config(&files.user_files_with(draft), question)
+            .load_config(&files.user_files_followed_by(draft), key)
             .await;
         let validated = validated.map_err(|cause| fail(&cause))?;
         let mut stand_ins = validated
@@ -239,12 +239,12 @@ impl Compose {
             "--no-consistency",
             "--hash=*",
         ]);
-        let question = self.binary_cache_key(
+        let key = self.installation_cache_key(
             CacheTopic::Hashes,
             &(&validated.name, hashed_settings(validated)),
         );
         let listed = self
-            .cached_stdout(Some(question), &line, validated.document.as_bytes())
+            .cached_stdout(Some(key), &line, validated.document.as_bytes())
             .await;
         let listed = listed.map_err(|cause| {
             command_error(
@@ -261,11 +261,11 @@ impl Compose {
     async fn load_config(
         &self,
         files: &[PathBuf],
-        question: Option<CacheKey>,
+        key: Option<CacheKey>,
     ) -> Result<Project, String> {
-        let answer = self.run_cached(question, self.run_config(files)).await?;
-        let mut project = Project::parse(&answer.output)?;
-        project.unset_variables = variables::parse_unset_variables(&answer.messages);
+        let cached = self.run_cached(key, self.run_config(files)).await?;
+        let mut project = Project::parse(&cached.output)?;
+        project.unset_variables = variables::parse_unset_variables(&cached.messages);
         Ok(project)
     }
 
@@ -294,34 +294,34 @@ impl Compose {
 
     async fn cached_stdout(
         &self,
-        question: Option<CacheKey>,
+        key: Option<CacheKey>,
         line: &CommandLine,
         input: &[u8],
     ) -> Result<String, String> {
         let run = async { run(line, input).await.map(CachedOutput::from) };
-        Ok(self.run_cached(question, run).await?.output)
+        Ok(self.run_cached(key, run).await?.output)
     }
 
     /// Runs Compose, unless its output is cached. Failures are never cached.
     async fn run_cached(
         &self,
-        question: Option<CacheKey>,
+        key: Option<CacheKey>,
         run: impl Future<Output = Result<CachedOutput, String>>,
     ) -> Result<CachedOutput, String> {
-        let Some(question) = question else {
+        let Some(key) = key else {
             return run.await;
         };
-        let known = self.answers.borrow().get(&question);
-        let answer = match known {
-            Some(answer) => answer,
+        let known = self.cache.borrow().get(&key);
+        let cached = match known {
+            Some(cached) => cached,
             None => run.await?,
         };
-        self.answers.borrow_mut().insert(question, answer.clone());
-        Ok(answer)
+        self.cache.borrow_mut().insert(key, cached.clone());
+        Ok(cached)
     }
 
     /// Returns the cache key for a query that depends on no project file.
-    fn binary_cache_key(&self, topic: CacheTopic, input: &impl Serialize) -> CacheKey {
+    fn installation_cache_key(&self, topic: CacheTopic, input: &impl Serialize) -> CacheKey {
         CacheKey::new(
             &(topic, &self.installation, input),
             self.installation.is_some().then_some(topic),
@@ -329,7 +329,7 @@ impl Compose {
     }
 
     fn files_cache_key(&self, input: &impl Serialize, files: &[PathBuf]) -> CacheKey {
-        let stamps = Vec::from_iter(files.iter().map(|file| file_fingerprint(file)));
+        let fingerprints = Vec::from_iter(files.iter().map(|file| file_fingerprint(file)));
         let directory = env::current_dir().unwrap_or_default().display().to_string();
         CacheKey::new(
             &(
@@ -337,7 +337,7 @@ impl Compose {
                 directory,
                 &self.line.args,
                 &self.line.environment,
-                stamps,
+                fingerprints,
             ),
             None,
         )

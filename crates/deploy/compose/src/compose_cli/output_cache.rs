@@ -68,11 +68,11 @@ impl CacheKey {
 }
 
 impl OutputCache {
-    pub(super) fn get(&self, question: &CacheKey) -> Option<CachedOutput> {
-        self.by_question.get(&question.checksum).cloned()
+    pub(super) fn get(&self, key: &CacheKey) -> Option<CachedOutput> {
+        self.by_question.get(&key.checksum).cloned()
     }
 
-    pub(super) fn insert(&mut self, CacheKey { checksum, topic }: CacheKey, answer: CachedOutput) {
+    pub(super) fn insert(&mut self, CacheKey { checksum, topic }: CacheKey, cached: CachedOutput) {
         if self.by_question.len() >= CACHE_ENTRIES_MAX {
             let latest = &self.latest;
             self.by_question
@@ -80,7 +80,7 @@ impl OutputCache {
         }
         self.latest
             .extend(topic.map(|topic| (topic, checksum.clone())));
-        self.by_question.insert(checksum, answer);
+        self.by_question.insert(checksum, cached);
     }
 
     /// Returns the entries to store for the next deploy, by key.
@@ -95,10 +95,10 @@ impl OutputCache {
     }
 
     pub(crate) fn add_stored(&mut self, stored: &BTreeMap<String, String>) {
-        let answers = stored
+        let cache_entries = stored
             .iter()
             .map(|(checksum, output)| (checksum.clone(), output.clone().into()));
-        self.by_question.extend(answers);
+        self.by_question.extend(cache_entries);
     }
 }
 
@@ -120,42 +120,42 @@ pub(crate) fn file_fingerprint(path: &Path) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn output(answers: &OutputCache, inputs: &str) -> Option<String> {
-        answers
+    fn output(cache_entries: &OutputCache, inputs: &str) -> Option<String> {
+        cache_entries
             .get(&CacheKey::new(&inputs, None))
-            .map(|answer| answer.output)
+            .map(|cached| cached.output)
     }
 
     #[test]
     fn only_the_latest_answer_on_a_topic_is_stored() {
-        let mut answers = OutputCache::default();
+        let mut cache_entries = OutputCache::default();
         for (inputs, topic) in [
             ("old", Some(CacheTopic::Hashes)),
             ("new", Some(CacheTopic::Hashes)),
             ("secret", None),
         ] {
-            answers.insert(CacheKey::new(&inputs, topic), inputs.to_uppercase().into());
+            cache_entries.insert(CacheKey::new(&inputs, topic), inputs.to_uppercase().into());
         }
-        assert_eq!(output(&answers, "secret").as_deref(), Some("SECRET"));
+        assert_eq!(output(&cache_entries, "secret").as_deref(), Some("SECRET"));
 
         let mut next = OutputCache::default();
-        next.add_stored(&answers.to_stored());
+        next.add_stored(&cache_entries.to_stored());
         let known = ["old", "new", "secret"].map(|inputs| output(&next, inputs));
         assert_eq!(known, [None, Some("NEW".to_owned()), None]);
     }
 
     #[test]
     fn number_of_answers_is_bounded() {
-        let mut answers = OutputCache::default();
-        answers.insert(
+        let mut cache_entries = OutputCache::default();
+        cache_entries.insert(
             CacheKey::new(&"version", Some(CacheTopic::Version)),
             "2.40".to_owned().into(),
         );
         for number in 0..10 * CACHE_ENTRIES_MAX {
-            answers.insert(CacheKey::new(&number, None), CachedOutput::default());
+            cache_entries.insert(CacheKey::new(&number, None), CachedOutput::default());
         }
-        assert!(answers.by_question.len() <= CACHE_ENTRIES_MAX);
-        assert_eq!(output(&answers, "version").as_deref(), Some("2.40"));
+        assert!(cache_entries.by_question.len() <= CACHE_ENTRIES_MAX);
+        assert_eq!(output(&cache_entries, "version").as_deref(), Some("2.40"));
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct Variables {
     pub(crate) env_files: Vec<PathBuf>,
     pub(crate) forwarded: Environment,
     /// The output of `config --environment`; `None` if Compose was not asked, or lacks this flag.
-    pub(crate) of_compose: Option<String>,
+    pub(crate) environment_output: Option<String>,
 }
 
 impl Variables {
@@ -64,7 +64,7 @@ impl Variables {
         if let Some(Some(value)) = self.forwarded.0.get(name) {
             return Some(value.clone()).filter(|value| !value.is_empty());
         }
-        let value = match &self.of_compose {
+        let value = match &self.environment_output {
             Some(listed) => find_in_environment_output(listed, name),
             None => env::var(name)
                 .ok()

@@ -6,17 +6,17 @@ use routes::DATA_PROBLEM_COMPONENT;
 use sys::text::format_list;
 
 use super::{
-    hazards::relinked_mount,
-    homes::has_handed_over,
+    hazards::mount_with_changed_symlink,
+    homes::has_handed_over_data,
     local::{
         current_mount_records, empty_mount, empty_mount_without_other_data, has_files,
-        has_foreign_files, may_have_data,
+        holds_unrelated_files, may_have_data,
     },
     remote::remote_data,
 };
 use crate::{
     plan::Plan,
-    project::{FileState, MountRecord, ServiceMount, contents::is_named_for_logs},
+    project::{FileState, MountRecord, ServiceMount, contents::has_log_directory_name},
     rules::FailedCheck,
 };
 
@@ -25,8 +25,8 @@ pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
         .service_names()
         .filter(|name| may_have_data(plan, name) && !plan.cluster.is_guest);
-    let doubts = names.filter_map(|name| {
-        let doubt = if !plan.local.contains(name.as_str()) {
+    let warnings = names.filter_map(|name| {
+        let warning = if !plan.local.contains(name.as_str()) {
             unexplained_files_warning(plan, name)
         } else if plan.previous.services.contains(name) {
             deleted_volume_warning(plan, name)
@@ -39,9 +39,9 @@ pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
                 .or_else(|| abandoned_logs_warning(plan, name))
                 .or_else(|| changed_mount_warning(plan, name))
         };
-        Some(FailedCheck::data_at_risk(name, doubt?))
+        Some(FailedCheck::data_at_risk(name, warning?))
     });
-    doubts.collect()
+    warnings.collect()
 }
 
 /// Warns if an anonymous volume of the service is gone. `docker volume prune` deletes such volumes
@@ -69,11 +69,12 @@ fn abandoned_logs_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         if scan.log_directories.contains(&record.source) {
             return scan
                 .contents_of(Some(&record.source))
-                .is_filled()
+                .has_files()
                 .then(|| record.source.to_string());
         }
-        let source = &relinked_mount(plan, plan.newest_container(name)?, record)?.source;
-        is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
+        let source =
+            &mount_with_changed_symlink(plan, plan.newest_container(name)?, record)?.source;
+        has_log_directory_name(source.as_ref()).then(|| format!("the previous target of {source}"))
     };
     let directory = current_mount_records(plan, name)
         .iter()
@@ -110,7 +111,7 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
         record.service == name
             && scan.similar_containers.contains(container)
-            && mount.is_named_like(&record.source)
+            && mount.has_similar_source_name(&record.source)
     });
     // Determine whether some host's directories were not scanned for the data. Each host that takes
     // part in `sidecar up` scans its own.
@@ -167,14 +168,14 @@ fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 }
 
 fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    if !plan.is_first_run() || !plan.is_active(name) || has_handed_over(plan, name, None) {
+    if !plan.is_first_run() || !plan.is_active(name) || has_handed_over_data(plan, name, None) {
         return None;
     }
     let mut mounts = plan.project.services[name].data_mounts();
     let mount = mounts.find(|mount| {
         plan.project.mount_contents(mount).files == FileState::Unwritten
             && !mount.is_source
-            && !has_foreign_files(plan, name, mount)
+            && !holds_unrelated_files(plan, name, mount)
     })?;
     let own = &plan.cluster.hostname;
     let problem = Problem::warning(
@@ -186,7 +187,7 @@ fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     );
     Some(problem.fix(format!(
         "if these files are data rather than configuration, {}",
-        plan.fix_wording().how_to_add(name, own)
+        plan.fix_wording().how_to_add_service(name, own)
     )))
 }
 
@@ -198,10 +199,11 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         .service_container(name)
         .is_some_and(|own| own.is_running);
     let records = current_mount_records(plan, name);
-    let is_new = |mount: &&ServiceMount| !records.iter().any(|record| mount.is_at(&record.path));
+    let is_new =
+        |mount: &&ServiceMount| !records.iter().any(|record| mount.has_target(&record.path));
     records.iter().find_map(|record| {
         let MountRecord { source, path, .. } = record;
-        if let Some(mount) = service.mount_of(source).filter(is_new)
+        if let Some(mount) = service.data_mount_with_source(source).filter(is_new)
             && !service.has_data_mount_at(path)
         {
             let what = format!(
@@ -218,12 +220,14 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             "{name} gets a different volume at {path}, and whatever the old container saves on \
              exit stays in {source}"
         );
-        (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
-            || {
-                Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
-                    "if {name} needs those files, stop it and copy them into the new volume"
-                ))
-            },
-        )
+        (is_running
+            && is_left_empty
+            && source.is_anonymous()
+            && !service.may_save_data_on_exit(name))
+        .then(|| {
+            Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
+                "if {name} needs those files, stop it and copy them into the new volume"
+            ))
+        })
     })
 }

@@ -9,7 +9,7 @@ use sys::text::format_list;
 
 use super::{
     hazards::{CopyDefect, Hazard},
-    homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
+    homes::{has_handed_over_data, has_healthy_remote_copy, has_outdated_copy, was_home},
     local::{current_mount_records, is_detached_volume, was_source_used},
     remote::RemoteData,
 };
@@ -21,9 +21,17 @@ use crate::{
 
 const PROBLEM_CATEGORY: &str = "compose";
 
-pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
+pub(crate) fn hazard_to_failed_check(
+    plan: &Plan<'_>,
+    name: &str,
+    hazard: Hazard<'_>,
+) -> FailedCheck {
     let mut check = match hazard {
-        Hazard::Arrival { from, mount, gap } => {
+        Hazard::MovedWithoutData {
+            from,
+            mount,
+            defect,
+        } => {
             let source = match (mount, from.service.volume_paths.first()) {
                 (Some(mount), _) => mount.display_name_with_path(),
                 (None, Some(path)) => format!("an anonymous volume at {path}"),
@@ -35,12 +43,16 @@ pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -
             } else if from.service.is_running {
                 second_copy_error(plan, name, &from, &source, &how_to_move)
             } else {
-                missing_copy_error(plan, name, &from, &source, gap, &how_to_move)
+                missing_copy_error(plan, name, &from, &source, defect, &how_to_move)
             }
         }
-        Hazard::Relocation { from, to, gap } => relocation_error(plan, name, &from, to, gap),
-        Hazard::Redirection { title, path } => redirection_error(plan, name, &title, &path),
-        Hazard::Departure(source) => departure_error(plan, name, &source),
+        Hazard::ChangedMountSource { from, to, defect } => {
+            changed_mount_source_error(plan, name, &from, to, defect)
+        }
+        Hazard::ChangedDataPath { display_name, path } => {
+            changed_data_path_error(plan, name, &display_name, &path)
+        }
+        Hazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
         Hazard::SecondWriter { container, record } => {
             second_writer_error(plan, name, container, record)
         }
@@ -52,7 +64,7 @@ pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -
 
 /// Returns a hint on how to mark the service's data as disposable. That setting disables all data
 /// checks, so the hint is added only to errors that a harmless cache often triggers.
-fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
+fn disposable_data_hint(plan: &Plan<'_>, name: &str) -> String {
     let setting = plan.fix_wording().how_to_mark_disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
 }
@@ -82,8 +94,8 @@ fn how_to_move(
 
 /// Describes the defect as a phrase, such as "is empty or missing", to follow the name of the
 /// volume or bind mount in a message.
-fn describe_defect(gap: CopyDefect) -> &'static str {
-    match gap {
+fn describe_defect(defect: CopyDefect) -> &'static str {
+    match defect {
         CopyDefect::Empty => "is empty or missing",
         CopyDefect::Running => "may be outdated, because the original is still in use",
         CopyDefect::Used => "was used before, and may hold different data",
@@ -92,7 +104,7 @@ fn describe_defect(gap: CopyDefect) -> &'static str {
 }
 
 /// Returns the command that makes this host the service's home (the host that holds its data).
-fn home_command(plan: &Plan<'_>, name: &str) -> String {
+fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
     let (service, own) = (plan.project.qualified_name(name), &plan.cluster.hostname);
     let flag = if was_home(plan, name) { "" } else { " --force" };
     format!(
@@ -121,9 +133,9 @@ fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     .fix(format!(
         "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
          running this on {own}",
-        plan.fix_wording().how_to_remove(name, own)
+        plan.fix_wording().how_to_remove_service(name, own)
     ))
-    .run(home_command(plan, name));
+    .with_command(set_home_command(plan, name));
     FailedCheck::new(CheckCode::OutdatedCopy, [name, host], problem)
 }
 
@@ -162,8 +174,11 @@ fn second_copy_error(
     let problem = Problem::failed(PROBLEM_CATEGORY, what).because(format!(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
-    let (remove, hint) = (advice.how_to_remove(name, own), cache_hint(plan, name));
-    let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
+    let (remove, hint) = (
+        advice.how_to_remove_service(name, own),
+        disposable_data_hint(plan, name),
+    );
+    let problem = if !instances.is_empty() && !has_healthy_remote_copy(plan, name) {
         problem.fix(format!(
             "get {name} working again on {}; if its data is lost, use {force} to switch to \
              {own}, and restore a backup",
@@ -175,7 +190,7 @@ fn second_copy_error(
                 "{remove}{hint}; only if {own} has the current data, switch clients to it by \
                  running this on {own}"
             ))
-            .run(home_command(plan, name))
+            .with_command(set_home_command(plan, name))
     } else if advice == FixWording::Deploy {
         problem.fix(format!("{remove}; {how_to_move}{hint}"))
     } else {
@@ -193,13 +208,13 @@ fn missing_copy_error(
     name: &str,
     from: &RemoteData,
     source: &str,
-    gap: CopyDefect,
+    defect: CopyDefect,
     how_to_move: &str,
 ) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let (host, own) = (format_list(&from.hosts), &plan.cluster.hostname);
-    let hint = cache_hint(plan, name);
-    let (code, remedy) = match gap {
+    let hint = disposable_data_hint(plan, name);
+    let (code, remedy) = match defect {
         CopyDefect::Empty => (
             CheckCode::EmptyCopy,
             format!("{how_to_move}; to start empty and restore a backup, use {force}{hint}"),
@@ -213,14 +228,14 @@ fn missing_copy_error(
             ),
         ),
     };
-    let is_undecided = gap == CopyDefect::Used && plan.home_elsewhere(name).is_none();
+    let is_undecided = defect == CopyDefect::Used && plan.home_elsewhere(name).is_none();
     let has = if is_undecided { "also has" } else { "has its" };
     let what = format!(
         "{name} {has} data on {host}{}",
         rename_note(name, &from.service.service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!("on {own}, {source} {}", describe_defect(gap)))
+        .because(format!("on {own}, {source} {}", describe_defect(defect)))
         .fix(remedy);
     FailedCheck::new(code, [name, &host], problem)
 }
@@ -232,12 +247,12 @@ fn rename_note(name: &str, earlier: &str) -> String {
     format!(" (assuming that {earlier} was renamed to {name})")
 }
 
-fn relocation_error(
+fn changed_mount_source_error(
     plan: &Plan<'_>,
     name: &str,
     from: &MountRecord,
     to: Option<MountSource>,
-    gap: CopyDefect,
+    defect: CopyDefect,
 ) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let MountRecord {
@@ -252,10 +267,10 @@ fn relocation_error(
         rename_note(name, service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what);
-    let problem = if is_detached_volume(plan, from) && gap == CopyDefect::Empty {
+    let problem = if is_detached_volume(plan, from) && defect == CopyDefect::Empty {
         explain_detached_volume(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
-        let (copy, otherwise) = match gap {
+        let (copy, otherwise) = match defect {
             CopyDefect::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
                 format!("replace the files in {to} with a new copy (back them up first)"),
@@ -265,10 +280,10 @@ fn relocation_error(
         // For a bind mount, suggest marking the data as disposable: a cache that is kept in a
         // separate directory per version would fail this check in every deploy.
         let hint = match source {
-            MountSource::Path(_) => cache_hint(plan, name),
+            MountSource::Path(_) => disposable_data_hint(plan, name),
             _ => String::new(),
         };
-        let end = if was_source_used(plan, to) || gap == CopyDefect::Older {
+        let end = if was_source_used(plan, to) || defect == CopyDefect::Older {
             format!(", then use {force}")
         } else {
             String::new()
@@ -276,7 +291,7 @@ fn relocation_error(
         problem
             .because(format!(
                 "at {path}, the Compose file now mounts {to}, which {}",
-                describe_defect(gap)
+                describe_defect(defect)
             ))
             .fix(format!(
                 "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
@@ -320,14 +335,19 @@ fn explain_detached_volume(
             "to start empty, use {force}; to keep the data, run this on {}",
             plan.cluster.hostname
         ))
-        .run(format!(
+        .with_command(format!(
             "docker run --rm -v {}:/from:ro -v {}:/to busybox cp -a /from/. /to",
             from.source.name(),
             shell_quote(&to.name())
         ))
 }
 
-fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {
+fn changed_data_path_error(
+    plan: &Plan<'_>,
+    name: &str,
+    display_name: &str,
+    path: &str,
+) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let what = format!(
         "{name} would no longer find its data on {}",
@@ -335,21 +355,21 @@ fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> Fa
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .because(format!(
-            "the data is in {path}, but {title} now points to a different path"
+            "the data is in {path}, but {display_name} now points to a different path"
         ))
         .fix(format!(
-            "change {title} back; or stop {name}, move the files to the new path, and use \
+            "change {display_name} back; or stop {name}, move the files to the new path, and use \
              {force}"
         ));
-    FailedCheck::new(CheckCode::Relocation, [name, path, title], problem)
+    FailedCheck::new(CheckCode::Relocation, [name, path, display_name], problem)
 }
 
-fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+fn data_left_behind_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let own = &plan.cluster.hostname;
     let (add, hint) = (
-        plan.fix_wording().how_to_add(name, own),
-        cache_hint(plan, name),
+        plan.fix_wording().how_to_add_service(name, own),
+        disposable_data_hint(plan, name),
     );
     let problem = Problem::failed(
         PROBLEM_CATEGORY,
@@ -361,7 +381,7 @@ fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
             "{add}; if another host has the current data, use {force}, which keeps all \
              volumes{hint}"
         )),
-        Some(home) if has_handed_over(plan, name, plan.newest_container(name)) => problem
+        Some(home) if has_handed_over_data(plan, name, plan.newest_container(name)) => problem
             .because(format!(
                 "{name} has moved to {}, and its old data is in {source}",
                 home.host
@@ -380,7 +400,7 @@ fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                  clients back by running this on {own}",
                 home.host
             ))
-            .run(home_command(plan, name)),
+            .with_command(set_home_command(plan, name)),
     };
     FailedCheck::new(CheckCode::AbandonedData, [name], problem)
 }
@@ -402,7 +422,7 @@ fn second_writer_error(
             "remove that container on {}, which keeps the data",
             plan.cluster.hostname
         ))
-        .run(format!("docker stop {word} && docker rm {word}"));
+        .with_command(format!("docker stop {word} && docker rm {word}"));
     FailedCheck::new(CheckCode::SecondWriter, [name, container], problem)
 }
 

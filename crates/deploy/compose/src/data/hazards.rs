@@ -16,9 +16,9 @@ use catalog::Timestamp;
 use docker::is_for_logs_or_sockets;
 
 use super::{
-    homes::{has_handed_over, was_home},
+    homes::{has_handed_over_data, was_home},
     local::{
-        current_mount_records, empty_mount_without_other_data, has_foreign_files,
+        current_mount_records, empty_mount_without_other_data, holds_unrelated_files,
         is_detached_volume, may_have_data, was_source_used,
     },
     remote::{RemoteData, remote_data},
@@ -27,7 +27,7 @@ use crate::{
     plan::Plan,
     project::{
         ComposeService, FileState, LocalContainer, MountContents, MountRecord, MountRole,
-        MountSource, ServiceMount, contents::is_named_for_logs,
+        MountSource, ServiceMount, contents::has_log_directory_name,
     },
     rules::DataState,
 };
@@ -54,22 +54,22 @@ pub(crate) enum CopyDefect {
 pub(crate) enum Hazard<'a> {
     /// The service moves to this host without its data. `mount` is the mount that lacks the data,
     /// or `None` for a volume that the image declares.
-    Arrival {
+    MovedWithoutData {
         from: RemoteData,
         mount: Option<&'a ServiceMount>,
-        gap: CopyDefect,
+        defect: CopyDefect,
     },
     /// The service switches to another mount source on this host.
-    Relocation {
+    ChangedMountSource {
         from: MountRecord,
         to: Option<MountSource>,
-        gap: CopyDefect,
+        defect: CopyDefect,
     },
     /// The mounts are unchanged, but the variable or symlink named by `title` no longer points to
     /// the data at `path`.
-    Redirection { title: String, path: String },
+    ChangedDataPath { display_name: String, path: String },
     /// The service leaves this host, although it has data in the named mount source.
-    Departure(String),
+    DataLeftBehind(String),
     /// The service would write to a mount source that another running container still uses.
     SecondWriter {
         container: &'a str,
@@ -98,7 +98,7 @@ fn copy_defect(
         .filled_at
         .zip(original.last_run)
         .is_some_and(|(made, last_run)| made.plus(CLOCK_TOLERANCE) < last_run);
-    if !copy.is_filled() {
+    if !copy.has_files() {
         Some(CopyDefect::Empty)
     } else if was_used {
         Some(CopyDefect::Used)
@@ -117,9 +117,9 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
     } else if !may_have_data(plan, name) || service.is_hidden() {
         // A hidden service (one that is not announced to the cluster) has only local clients.
         DataState::None
-    } else if has_handed_over(plan, name, container) {
+    } else if has_handed_over_data(plan, name, container) {
         DataState::HandedOver
-    } else if abandoned_source(plan, name, container).is_some() {
+    } else if describe_data_left_behind(plan, name, container).is_some() {
         DataState::Here
     } else if service.is_stateful() {
         DataState::Declared
@@ -142,17 +142,18 @@ pub(crate) fn find_hazards<'a>(
         return hazards;
     }
     if !plan.local.contains(name) {
-        hazards.extend(abandoned_source(plan, name, container).map(Hazard::Departure));
+        hazards
+            .extend(describe_data_left_behind(plan, name, container).map(Hazard::DataLeftBehind));
     } else if !plan.cluster.is_guest {
         // A guest skips the remaining checks, since no client in the cluster uses a guest's
         // services.
         match remote_data(plan, name) {
-            Some(from) => hazards.extend(arrival_hazard(plan, name, from)),
+            Some(from) => hazards.extend(moved_without_data_hazard(plan, name, from)),
             None => {
                 hazards.extend(
                     current_mount_records(plan, name)
                         .into_iter()
-                        .filter_map(|from| relocation_hazard(plan, name, from)),
+                        .filter_map(|from| changed_mount_source_hazard(plan, name, from)),
                 );
                 hazards.extend(
                     empty_mount_on_home(plan, name)
@@ -162,20 +163,24 @@ pub(crate) fn find_hazards<'a>(
             }
         }
         let last = container.or_else(|| plan.removed_container(name));
-        hazards.extend(last.and_then(|container| redirection_hazard(plan, container)));
+        hazards.extend(last.and_then(|container| changed_data_path_hazard(plan, container)));
         hazards.extend(second_writer_hazard(plan, name, containers));
     }
     hazards
 }
 
-fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'a>> {
+fn moved_without_data_hazard<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+    from: RemoteData,
+) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let original = OriginalContainer {
         is_running: from.service.is_running,
         last_run: from.service.last_run,
     };
     let was_here = plan.previous.services.contains(name) || was_home(plan, name);
-    let gap_of = |mount: &ServiceMount| {
+    let defect_of = |mount: &ServiceMount| {
         let was_used = was_here
             || mount
                 .real_source
@@ -187,7 +192,7 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
     // data or only unmodified files were copied to this host.
     let copies = service
         .data_mounts()
-        .filter(|mount| gap_of(mount).is_none());
+        .filter(|mount| defect_of(mount).is_none());
     let copied = copies
         .map(|mount| project.mount_contents(mount).files)
         .max();
@@ -201,14 +206,14 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
         FileState::Data => false,
     };
     let lacking = service.data_mounts().filter(|mount| !is_excused(mount));
-    let lacking = lacking.filter_map(|mount| Some((mount, gap_of(mount)?)));
-    if let Some((mount, gap)) =
+    let lacking = lacking.filter_map(|mount| Some((mount, defect_of(mount)?)));
+    if let Some((mount, defect)) =
         lacking.min_by_key(|(mount, _)| project.mount_contents(mount).files == FileState::Unwritten)
     {
-        return Some(Hazard::Arrival {
+        return Some(Hazard::MovedWithoutData {
             from,
             mount: Some(mount),
-            gap,
+            defect,
         });
     }
     let has_image_volume = from
@@ -221,14 +226,18 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
     } else {
         FileState::Unwritten
     };
-    (copied < Some(needed)).then_some(Hazard::Arrival {
+    (copied < Some(needed)).then_some(Hazard::MovedWithoutData {
         from,
         mount: None,
-        gap: CopyDefect::Empty,
+        defect: CopyDefect::Empty,
     })
 }
 
-fn relocation_hazard<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
+fn changed_mount_source_hazard<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+    from: MountRecord,
+) -> Option<Hazard<'a>> {
     let scan = &plan.project.scan;
     let mut to = plan.project.next_mount_source(name, &from);
     to.take_if(|to| *to == from.source && is_detached_volume(plan, &from));
@@ -239,34 +248,35 @@ fn relocation_hazard<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Opti
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
         _ if scan.log_directories.contains(&from.source) => false,
         FileState::Missing => false,
-        FileState::None => is_running && plan.project.services[name].saves_on_exit(name),
+        FileState::None => is_running && plan.project.services[name].may_save_data_on_exit(name),
         // Files that were never modified are configuration, which each release may replace or drop.
-        FileState::Unwritten => to.is_some() && !copy.is_filled(),
+        FileState::Unwritten => to.is_some() && !copy.has_files(),
         FileState::Data => true,
     };
     let original = OriginalContainer {
         is_running,
         last_run: container.and_then(|container| container.last_run),
     };
-    let gap = copy_defect(
+    let defect = copy_defect(
         original,
         copy,
         to.as_ref()
             .is_some_and(|source| was_source_used(plan, source)),
     )?;
-    is_at_stake.then_some(Hazard::Relocation { from, to, gap })
+    is_at_stake.then_some(Hazard::ChangedMountSource { from, to, defect })
 }
 
-fn redirection_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
+fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
         // The symlink's old target cannot be scanned, so only the directory name can show whether
         // it held logs or data.
-        let relinked = relinked_mount(plan, container, record);
-        if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
-            return Some(Hazard::Redirection {
-                title: mount.display_name(),
+        let relinked = mount_with_changed_symlink(plan, container, record);
+        if let Some(mount) = relinked.filter(|mount| !has_log_directory_name(mount.source.as_ref()))
+        {
+            return Some(Hazard::ChangedDataPath {
+                display_name: mount.display_name(),
                 path: record.path.clone(),
             });
         }
@@ -276,10 +286,10 @@ fn redirection_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option
                 .get(variable)
                 .and_then(|value| value.as_str());
             let is_changed =
-                next.is_some_and(|next| redirect_target(service, record, path, next).is_some());
+                next.is_some_and(|next| changed_data_path(service, record, path, next).is_some());
             if is_changed && files == FileState::Data {
-                return Some(Hazard::Redirection {
-                    title: variable.clone(),
+                return Some(Hazard::ChangedDataPath {
+                    display_name: variable.clone(),
                     path: path.clone(),
                 });
             }
@@ -289,7 +299,7 @@ fn redirection_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option
 }
 
 /// Where a variable such as `PGDATA` points after it stops pointing to the existing data.
-pub(crate) enum NewTarget {
+pub(crate) enum NewDataPath {
     /// Another directory in the same mount, given as its path in the current container.
     Sibling(PathBuf),
     OutsideOfMount,
@@ -298,26 +308,26 @@ pub(crate) enum NewTarget {
 /// Compares the `old` and `new` values of a path variable such as `PGDATA`. Returns where `new`
 /// points, or `None` if it points to the same files or `old` is outside the mount of `record`.
 /// Takes into account that the mount may have moved to another path in the container.
-pub(crate) fn redirect_target(
+pub(crate) fn changed_data_path(
     service: &ComposeService,
     record: &MountRecord,
     old: &str,
     new: &str,
-) -> Option<NewTarget> {
+) -> Option<NewDataPath> {
     let subdirectory = Path::new(old).strip_prefix(&record.path).ok()?;
     let moved = service
-        .mount_of(&record.source)
+        .data_mount_with_source(&record.source)
         .filter(|_| !service.has_data_mount_at(&record.path));
     match Path::new(new).strip_prefix(moved.map_or(&record.path, |mount| &mount.target)) {
         Ok(next) if next == subdirectory => None,
-        Ok(next) => Some(NewTarget::Sibling(Path::new(&record.path).join(next))),
-        Err(_) => Some(NewTarget::OutsideOfMount),
+        Ok(next) => Some(NewDataPath::Sibling(Path::new(&record.path).join(next))),
+        Err(_) => Some(NewDataPath::OutsideOfMount),
     }
 }
 
 /// Finds a bind mount whose source path contains a symlink, such as `current`, that has changed
 /// since the container started. Applies only if the symlink's previous target is unknown.
-pub(super) fn relinked_mount<'a>(
+pub(super) fn mount_with_changed_symlink<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
     record: &MountRecord,
@@ -328,13 +338,13 @@ pub(super) fn relinked_mount<'a>(
         plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
-        .find(|mount| mount.is_link_to(&record.source))
+        .find(|mount| mount.is_symlink_to(&record.source))
         .filter(|_| is_missing && container.is_running && plan.previous.records.is_empty())
 }
 
 /// Returns the display name of the mount source whose data clients would lose if the service left
 /// this host.
-fn abandoned_source(
+fn describe_data_left_behind(
     plan: &Plan<'_>,
     name: &str,
     container: Option<&LocalContainer>,
@@ -347,7 +357,7 @@ fn abandoned_source(
             "the anonymous volume {id}, which Compose will not use again"
         ));
     }
-    if has_handed_over(plan, name, container) || plan.unfinished_copies.contains(&name) {
+    if has_handed_over_data(plan, name, container) || plan.unfinished_copies.contains(&name) {
         return None;
     }
     let was_chosen = plan.previous.services.contains(name);
@@ -357,10 +367,10 @@ fn abandoned_source(
         let contents = project.mount_contents(mount);
         container.is_some()
             || (was_taken_down && contents.files != FileState::Missing)
-            || (was_chosen && contents.is_filled())
+            || (was_chosen && contents.has_files())
             || (had_plain_compose
                 && contents.files == FileState::Data
-                && !has_foreign_files(plan, name, mount))
+                && !holds_unrelated_files(plan, name, mount))
     };
     if let Some(mount) = service
         .data_mounts()
@@ -406,7 +416,9 @@ fn second_writer_hazard<'a>(
             .map(|record| (&*container.name, record))
     });
     let is_new = |source: &MountSource| {
-        project.services[name].mount_of(source).is_some()
+        project.services[name]
+            .data_mount_with_source(source)
+            .is_some()
             && !writers
                 .clone()
                 .any(|(_, own)| own.service == name && own.source == *source)

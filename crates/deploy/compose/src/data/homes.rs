@@ -21,7 +21,11 @@ pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
 /// or a user has decided that they should. A home that was recorded automatically at the service's
 /// first start is not such a decision, because the cluster did not yet know about data that plain
 /// Compose created.
-pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> bool {
+pub fn has_handed_over_data(
+    plan: &Plan<'_>,
+    name: &str,
+    container: Option<&LocalContainer>,
+) -> bool {
     let Some(home) = plan
         .home_elsewhere(name)
         .filter(|_| !plan.previous.copies.contains(name))
@@ -45,7 +49,7 @@ pub fn has_outdated_copy(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Whether another host runs an instance of the service that gets traffic or soon will.
-pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn has_healthy_remote_copy(plan: &Plan<'_>, name: &str) -> bool {
     let silent = plan
         .cluster
         .homes
@@ -63,7 +67,7 @@ pub fn record_forced_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.data_home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,
         _ if plan.previous.copies.contains(*name) => true,
-        _ => !has_outdated_copy(plan, name) && has_working_copy(plan, name),
+        _ => !has_outdated_copy(plan, name) && has_healthy_remote_copy(plan, name),
     };
     let copies = plan.local.iter().copied().filter(is_copy);
     plan.placement.copies = copies.map(str::to_owned).collect();

@@ -10,7 +10,7 @@ use crate::{
 
 /// Maximum number of records of previously used mount sources that are stored. They accumulate if
 /// each release is deployed from a new directory.
-const FORMER_RECORDS_MAX: usize = 32;
+const FORMER_MOUNT_RECORDS_MAX: usize = 32;
 
 impl Project {
     /// Returns the mount source that the service's next container will have at the path of
@@ -24,7 +24,7 @@ impl Project {
         let named = service
             .volumes
             .iter()
-            .find(|mount| mount.is_at(&record.path) && !mount.is_anonymous());
+            .find(|mount| mount.has_target(&record.path) && !mount.is_anonymous());
         let is_inherited = record.source.is_anonymous() && record.service == name;
         match named {
             Some(mount) => mount.real_source.clone(),
@@ -32,7 +32,9 @@ impl Project {
             // service uses `volumes_from`. In the second case, the service that owns the volume is
             // checked instead.
             None if is_inherited || !service.volumes_from.is_empty() => Some(record.source.clone()),
-            None if service.mount_of(&record.source).is_some() => Some(record.source.clone()),
+            None if service.data_mount_with_source(&record.source).is_some() => {
+                Some(record.source.clone())
+            }
             None => {
                 let above = service.volumes.iter().filter_map(|mount| {
                     Some((mount.target.len(), mount.host_source_of_path(&record.path)?))
@@ -57,7 +59,7 @@ pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
                 .project
                 .scan
                 .contents_of(Some(&record.source))
-                .is_filled()
+                .has_files()
     };
     own.filter(matters)
         .cloned()
@@ -88,8 +90,8 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let has_same_image = record.source.is_anonymous()
         && removed.image.is_some()
         && service.image.as_deref() == removed.image;
-    let has_same_mount =
-        service.has_data_mount_at(&record.path) && service.mount_of(&record.source).is_some();
+    let has_same_mount = service.has_data_mount_at(&record.path)
+        && service.data_mount_with_source(&record.source).is_some();
     is_new
         && !plan.project.services.contains_key(&record.service)
         && (has_same_mount || has_same_image || service.may_be_rename_of(&removed))
@@ -105,7 +107,7 @@ fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     let (project, scan) = (plan.project, &plan.project.scan);
     let mut mounts = project.services[name].data_mounts();
     let new = mounts
-        .find(|mount| mount.is_named_volume() && !project.mount_contents(mount).is_filled())?;
+        .find(|mount| mount.is_named_volume() && !project.mount_contents(mount).has_files())?;
     let (spare, _) = scan.contents.iter().find(|(source, contents)| {
         contents.shows_use && contents.files == FileState::Data && !project.is_mounted(source)
     })?;
@@ -157,7 +159,7 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> 
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
         });
-        !plan.project.mount_contents(mount).is_filled()
+        !plan.project.mount_contents(mount).has_files()
             && !is_kept
             && mount.role != MountRole::Logs
             && !was_left_empty(plan, name, mount)
@@ -176,7 +178,7 @@ fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
         let Some(record) = saved
             .records
             .iter()
-            .find(|record| mount.is_at(&record.path))
+            .find(|record| mount.has_target(&record.path))
         else {
             return false;
         };
@@ -202,7 +204,7 @@ pub(crate) fn empty_mount_without_other_data<'a>(
 /// Whether this host has files in any mount of a service.
 pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
     let mut mounts = plan.project.services[name].data_mounts();
-    mounts.any(|mount| plan.project.mount_contents(mount).is_filled())
+    mounts.any(|mount| plan.project.mount_contents(mount).has_files())
 }
 
 /// Stores in the plan's placement which mount sources hold each service's data once the plan is
@@ -232,7 +234,7 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
         .iter()
         .filter(|record| record.is_former)
         .count()
-        .saturating_sub(FORMER_RECORDS_MAX);
+        .saturating_sub(FORMER_MOUNT_RECORDS_MAX);
     records
         .extract_if(.., |record| record.is_former)
         .take(surplus)
@@ -255,7 +257,7 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Whether a mount's files are not the service's own data. That is the case for a temporary
 /// directory of the host, and for files that an inactive service shares with an active one.
-pub(super) fn has_foreign_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
+pub(super) fn holds_unrelated_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let active = plan.service_names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()

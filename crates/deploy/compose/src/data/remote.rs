@@ -31,7 +31,7 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     let mut hosts = BTreeSet::from_iter(copies.iter().map(|copy| copy.hostname.clone()));
     let has_instance = !hosts.is_empty();
     if !has_instance {
-        hosts.insert(host_without_instance(plan, name)?.to_owned());
+        hosts.insert(data_host_without_instance(plan, name)?.to_owned());
     }
     let inventory = plan.cluster.inventories.for_host(hosts.first()?);
     let mut service = inventory
@@ -43,7 +43,7 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
 
 /// Returns the other host that has the service's data, for a service with no instance in the
 /// catalog: one that is stopped, renamed, or run by plain Compose.
-fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> {
+fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> {
     let own = &plan.cluster.hostname;
     let home = plan.home_elsewhere(name);
     if home.is_some() || plan.previous.services.contains(name) {

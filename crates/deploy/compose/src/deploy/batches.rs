@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     project::LocalContainer,
-    rules::{Action, CallOrdering, DependencyGraph, PendingWork},
+    rules::{Action, DependencyGraph, PendingWork, UndeclaredCallOrdering},
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
@@ -30,26 +30,28 @@ type StepsByService<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
 pub(super) fn order_steps<'a>(
     release: &Release<'a>,
     changes: &Changes,
-    mut open: StepsByService<'a>,
+    mut pending: StepsByService<'a>,
 ) -> Vec<Step<'a>> {
-    open.retain(|_, steps| !steps.is_empty());
+    pending.retain(|_, steps| !steps.is_empty());
     let project = release.project;
     let graph = &DependencyGraph::new(
         &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
         |name, other| release.is_local(name) && project.refers_to(name, other),
-        CallOrdering::Advisory,
+        UndeclaredCallOrdering::Advisory,
     );
     let mut urgent =
-        graph.priority_services(&pending_work(&open), |work| release.is_job(work.service));
+        graph.priority_services(&pending_work(&pending), |work| release.is_job(work.service));
     // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
     // they call.
     let is_stand_in_start =
-        |name: &&&str| matches!(open[*name][..], [Step::Start(_)]) && !release.is_local(name);
-    urgent.extend(open.keys().filter(is_stand_in_start));
+        |name: &&&str| matches!(pending[*name][..], [Step::Start(_)]) && !release.is_local(name);
+    urgent.extend(pending.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
-    while let [name, ref equals @ ..] = next_services(release, changes, graph, &open, &urgent)[..] {
-        for step in open.remove(name).unwrap_or_default() {
+    while let [name, ref equals @ ..] =
+        next_services(release, changes, graph, &pending, &urgent)[..]
+    {
+        for step in pending.remove(name).unwrap_or_default() {
             match step {
                 Step::Check(services) => unchecked.extend(services),
                 Step::Start(_) => {
@@ -58,38 +60,41 @@ pub(super) fn order_steps<'a>(
                 }
                 Step::Replace(mut together) => {
                     for other in equals {
-                        if let [Step::Replace(more)] = &open[other][..]
+                        if let [Step::Replace(more)] = &pending[other][..]
                             && can_run_in_parallel(release, changes, graph, &together, &more[0])
                         {
                             together.extend_from_slice(more);
-                            open.remove(other);
+                            pending.remove(other);
                         }
                     }
                     // Before this step, wait only for the health of the newly started services that
                     // its services call. The others are checked at the end, because their health
                     // may depend on a later step.
                     let is_new_callee = |other: &mut &str| {
-                        is_started(&steps, other)
+                        has_start_step(&steps, other)
                             && together
                                 .iter()
                                 .any(|one| graph.calls(one.services[0], other))
                     };
-                    let mut awaited: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
+                    let mut to_check: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
                         .iter()
                         .flat_map(|one| failover_services(release, changes, one))
                     {
                         // During `sidecar up`, an earlier stage may have started the backup
                         // (failover) service.
-                        let is_up = is_started(&steps, backup)
+                        let is_up = has_start_step(&steps, backup)
                             || release.containers(backup).any(LocalContainer::is_up);
-                        let is_starting = is_up && is_recovering(release, changes, backup);
-                        if is_starting && !open.contains_key(backup) && !awaited.contains(&backup) {
+                        let is_starting = is_up && is_down_or_unfinished(release, changes, backup);
+                        if is_starting
+                            && !pending.contains_key(backup)
+                            && !to_check.contains(&backup)
+                        {
                             unchecked.retain(|other| *other != backup);
-                            awaited.push(backup);
+                            to_check.push(backup);
                         }
                     }
-                    steps.extend((!awaited.is_empty()).then_some(Step::Check(awaited)));
+                    steps.extend((!to_check.is_empty()).then_some(Step::Check(to_check)));
                     steps.push(Step::Replace(together));
                 }
                 Step::Job(_) | Step::Retire(_) | Step::Remove { .. } => steps.push(step),
@@ -120,8 +125,9 @@ fn can_run_in_parallel(
     });
     // Do not run in parallel if a service has to get its IP address back because other containers
     // have cached it. Docker assigns the lowest free address, so a parallel start could take it.
-    let must_keep_address = all()
-        .any(|one| one.strategy != Strategy::StartFirst && changes.has_neighbours(one.services[0]));
+    let must_keep_address = all().any(|one| {
+        one.strategy != Strategy::StartFirst && changes.has_address_caching_callers(one.services[0])
+    });
     let second_copy = |one: &Replacement<'_>| match one.strategy {
         Strategy::StartFirst | Strategy::ViaTemporary => {
             changes.memory.used.get(one.services[0]).copied()
@@ -131,7 +137,7 @@ fn can_run_in_parallel(
     let needed: Option<u64> = all()
         .map(|one| Some(second_copy(one)? + REPLACEMENT_MEMORY_KIB))
         .sum();
-    let has_room = match changes.options.parallel {
+    let has_capacity = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
         None => {
             others.len() < PARALLEL_REPLACEMENTS_MAX
@@ -140,7 +146,7 @@ fn can_run_in_parallel(
     };
     // Parallel Compose runs would each create the network, and older Docker daemons allow duplicate
     // network names.
-    has_room && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
+    has_capacity && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
 }
 
 /// Guesses which services take over the traffic while `replacement` runs, as `green` does for
@@ -177,7 +183,7 @@ fn failover_services<'a>(
 }
 
 /// Whether a service has worked before, but is now down or has an unfinished deploy.
-fn is_recovering(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
+fn is_down_or_unfinished(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
     changes.record.ports.contains_key(name)
         && (changes.record.unfinished.contains_key(name)
             || !release.containers(name).any(LocalContainer::is_up))
@@ -192,17 +198,18 @@ fn add_start_step<'a>(
     steps: &mut Vec<Step<'a>>,
     name: &'a str,
 ) {
-    let mut awaited = release.service(name).healthy_dependencies();
+    let mut health_dependencies = release.service(name).healthy_dependencies();
     // Start a service on its own if its IP address matters. Containers that start together may get
     // each other's addresses.
     let has_known_address = |name: &str| {
-        release.containers(name).any(LocalContainer::is_up) || changes.has_neighbours(name)
+        release.containers(name).any(LocalContainer::is_up)
+            || changes.has_address_caching_callers(name)
     };
     match steps.last_mut() {
         Some(Step::Start(services))
             if !has_known_address(name)
                 && !has_known_address(services[0])
-                && !awaited.any(|other| services.contains(&other)) =>
+                && !health_dependencies.any(|other| services.contains(&other)) =>
         {
             services.push(name);
         }
@@ -210,14 +217,14 @@ fn add_start_step<'a>(
     }
 }
 
-fn is_started(steps: &[Step<'_>], name: &str) -> bool {
+fn has_start_step(steps: &[Step<'_>], name: &str) -> bool {
     steps
         .iter()
         .any(|step| matches!(step, Step::Start(services) if services.contains(&name)))
 }
 
-fn pending_work<'a>(open: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
-    let work = open.iter().map(|(service, steps)| {
+fn pending_work<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
+    let work = pending.iter().map(|(service, steps)| {
         let (action, companions) = match &steps[..] {
             [Step::Start(_)] => (Action::Start, &[][..]),
             [Step::Job(_)] => (Action::Run, &[][..]),
@@ -238,15 +245,15 @@ fn next_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
     graph: &DependencyGraph<'_>,
-    open: &StepsByService<'a>,
+    pending: &StepsByService<'a>,
     urgent: &BTreeSet<&str>,
 ) -> Vec<&'a str> {
-    let names = Vec::from_iter(open.keys().copied());
+    let names = Vec::from_iter(pending.keys().copied());
     let mut recovering = names.clone();
-    recovering.retain(|name| is_recovering(release, changes, name));
+    recovering.retain(|name| is_down_or_unfinished(release, changes, name));
     let preference = |work: &PendingWork<'_>| {
         let name = work.service;
-        let awaits_backup = recovering.iter().any(|other| match &open[name][..] {
+        let awaits_backup = recovering.iter().any(|other| match &pending[name][..] {
             [Step::Replace(own)] => failover_services(release, changes, &own[0]).contains(other),
             _ => false,
         });
@@ -260,6 +267,6 @@ fn next_services<'a>(
             release.service(name).has_fixed_port(),
         ]
     };
-    let next = graph.next_work(&pending_work(open), urgent, preference);
+    let next = graph.next_work(&pending_work(pending), urgent, preference);
     next.into_iter().map(|position| names[position]).collect()
 }

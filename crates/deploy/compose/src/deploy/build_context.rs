@@ -15,8 +15,10 @@ use serde_json::{Value, json};
 
 use super::engine::DockerEngine;
 use crate::{
-    compose_cli::files::draft_name,
-    files::{ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, relative_path, with_path},
+    compose_cli::files::temporary_override_name,
+    files::{
+        ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, prefix_error_with_path, relative_path,
+    },
     project::{
         Project,
         contents::resolve_symlinks,
@@ -39,7 +41,7 @@ pub(super) fn write_build_overrides(
     project: &Project,
     services: &[&str],
 ) -> io::Result<Option<BuildOverrides>> {
-    let Some(root) = engine.sent_to.as_deref().map(resolve_symlinks) else {
+    let Some(root) = engine.upload_directory.as_deref().map(resolve_symlinks) else {
         return Ok(None);
     };
     let has_root = |context: &str| {
@@ -83,7 +85,8 @@ pub(super) fn write_build_overrides(
         entries.push(format!("{name:?}: {{build: !override {settings}}}"));
     }
     let file = scratch.path.join("compose.yaml");
-    fs::write(&file, format!("services: {{{}}}", entries.join(", "))).map_err(with_path(&file))?;
+    fs::write(&file, format!("services: {{{}}}", entries.join(", ")))
+        .map_err(prefix_error_with_path(&file))?;
     let is_ignored = fs::read_to_string(root.join(".dockerignore"))
         .is_ok_and(|text| text.contains(STATE_DIRECTORY));
     let warning =
@@ -95,7 +98,7 @@ pub(super) fn write_build_overrides(
         .because(
             "the legacy builder and `additional_contexts` read only the project's .dockerignore",
         )
-        .fix(format!("add {STATE_DIRECTORY} and {} to it", draft_name("*")))
+        .fix(format!("add {STATE_DIRECTORY} and {} to it", temporary_override_name("*")))
         });
     Ok(Some(BuildOverrides {
         file,
@@ -123,9 +126,9 @@ fn copy_dockerfile(
     let mut settings = build.whole.as_object().cloned().unwrap_or_default();
     let dockerfile = match settings.remove("dockerfile_inline") {
         Some(Value::String(inline)) => unescape_dollars(&inline).into_bytes(),
-        _ => fs::read(&original).map_err(with_path(&original))?,
+        _ => fs::read(&original).map_err(prefix_error_with_path(&original))?,
     };
-    fs::write(copy, dockerfile).map_err(with_path(copy))?;
+    fs::write(copy, dockerfile).map_err(prefix_error_with_path(copy))?;
 
     let ignore_file =
         |dockerfile: &Path| PathBuf::from(format!("{}.dockerignore", dockerfile.display()));
@@ -133,7 +136,7 @@ fn copy_dockerfile(
         .iter()
         .find(|file| file.exists())
     {
-        Some(file) => fs::read(file).map_err(with_path(file))?,
+        Some(file) => fs::read(file).map_err(prefix_error_with_path(file))?,
         None => Vec::new(),
     };
     // Exclude the override file too: its labels may contain the variables' values.
@@ -145,11 +148,11 @@ fn copy_dockerfile(
     patterns.extend(
         format!(
             "\n**/{STATE_DIRECTORY}\n**/{}\n{override_file}\n",
-            draft_name("*")
+            temporary_override_name("*")
         )
         .bytes(),
     );
-    fs::write(ignore_file(copy), patterns).map_err(with_path(copy))?;
+    fs::write(ignore_file(copy), patterns).map_err(prefix_error_with_path(copy))?;
 
     settings.insert(
         "dockerfile".to_owned(),

@@ -40,16 +40,16 @@ pub(super) async fn run(
         if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }
-        is_shown |= !progress.is_live() && is_uncached_step(&line);
+        is_shown |= !progress.shows_details_live() && is_uncached_step(&line);
         if !is_shown && !line.is_empty() {
-            progress.detail(SINGLE_TASK_NUMBER, &line);
+            progress.show_detail(SINGLE_TASK_NUMBER, &line);
         }
         if held.len() == BUFFERED_LINES_MAX {
             held.pop_front();
         }
         held.push_back(line);
         if is_shown {
-            progress.detail(SINGLE_TASK_NUMBER, "");
+            progress.show_detail(SINGLE_TASK_NUMBER, "");
             held.drain(..).for_each(|line| (console.line)(&line));
         }
     }

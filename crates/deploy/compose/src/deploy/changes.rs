@@ -95,7 +95,7 @@ impl Changes {
             .filter(move |network| network.service == service)
     }
 
-    pub(crate) fn has_neighbours(&self, service: &str) -> bool {
+    pub(crate) fn has_address_caching_callers(&self, service: &str) -> bool {
         self.networks_of(service).next().is_some()
     }
 

@@ -1,6 +1,6 @@
 //! Computes the desired state: what this host should run after the deploy. Does no I/O.
 
-use deploy_state::{DeployGoal, ServiceGoal};
+use deploy_state::{DesiredDeployState, DesiredServiceState};
 
 use super::{
     changes::Changes,
@@ -15,11 +15,11 @@ impl Release<'_> {
         steps: &[Step<'_>],
         changes: &Changes,
         named: &[String],
-    ) -> DeployGoal {
+    ) -> DesiredDeployState {
         let (project, is_partial) = (self.plan.project, !named.is_empty());
-        let mut goal = DeployGoal {
+        let mut desired = DesiredDeployState {
             is_partial,
-            ..DeployGoal::default()
+            ..DesiredDeployState::default()
         };
         for name in self
             .services()
@@ -46,9 +46,9 @@ impl Release<'_> {
             if is_included {
                 let outdated = own
                     .filter(|container| replicas == 0 || changes.outdated.contains(&container.id));
-                goal.services.insert(
+                desired.services.insert(
                     name.to_owned(),
-                    ServiceGoal {
+                    DesiredServiceState {
                         qualified: self.qualified_name(name),
                         replicas,
                         is_worker: project.ports(name).is_empty(),
@@ -59,6 +59,6 @@ impl Release<'_> {
                 );
             }
         }
-        goal
+        desired
     }
 }

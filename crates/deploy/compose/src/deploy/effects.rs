@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use api_types::{Commanded, Instance, Turn, Waited};
+use api_types::{DeployLockResponse, DrainResponse, Instance, WaitResponse};
 use deploy_state::{DeployEvent, ServiceStatus};
 use docker::LastRun;
-use problem::{Code, Error, Exit};
+use problem::{Error, Exit, ProblemCode};
 
 use super::{record::ReleaseRecord, snapshots::Snapshot};
 use crate::{
@@ -56,7 +56,7 @@ pub trait Engine {
     async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
-        returned: &mut BTreeMap<String, String>,
+        restored_ids: &mut BTreeMap<String, String>,
     ) -> Result<String, Error>;
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error>;
     /// Starts a placeholder container, which only reserves IP addresses in `network`. Returns it
@@ -74,7 +74,7 @@ pub trait Engine {
     async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
     /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as the deploy
     /// phase `event` requires.
-    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error>;
+    fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error>;
 }
 
 /// What `docker compose up` does with existing containers.
@@ -92,7 +92,7 @@ pub trait Agent {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
     /// Returns the health check result of a local instance. Unlike the instance's status, it is not
     /// masked by a drain.
-    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error>;
+    async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
     async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
     async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
@@ -104,16 +104,16 @@ pub trait Agent {
         timeout: Duration,
         wait: Duration,
         idle: Duration,
-    ) -> Result<Commanded, Error>;
+    ) -> Result<DrainResponse, Error>;
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
     /// Stops routing to the service's local instances for a few seconds, except those in `except`.
     /// The hold applies only while some other instance can take the traffic.
     async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error>;
-    async fn end_hold(&self, service: &str) -> Result<(), Error>;
+    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
-    async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
+    async fn acquire_lock(&self, service: &str) -> Result<DeployLockResponse, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
     async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
     /// Compares this host's services with the deploy's desired state. With `asks_peers`, includes
@@ -121,12 +121,12 @@ pub trait Agent {
     async fn compare_with_desired_state(
         &self,
         project: &str,
-        asks_peers: bool,
+        include_peers: bool,
     ) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 #[derive(Debug)]
-pub enum AgentCheck {
+pub enum HealthCheckResult {
     NoResult,
     Passes,
     /// The check failed, with this explanation.
@@ -153,10 +153,10 @@ pub trait Progress {
     /// Begins an action, and marks the task's previous action as successful.
     fn begin(&self, task: usize, subject: &str, action: &str);
     /// Whether the user sees each [detail](Progress::detail) at once, as on a terminal.
-    fn is_live(&self) -> bool;
+    fn shows_details_live(&self) -> bool;
 
     /// Shows what the current action is waiting for.
-    fn detail(&self, task: usize, detail: &str);
+    fn show_detail(&self, task: usize, show_detail: &str);
     /// Ends the task's current action, if it has one.
     fn end(&self, task: usize, ending: ActionOutcome<'_>);
     /// Prints a warning that the user may need to act on.
@@ -184,5 +184,5 @@ impl ActionOutcome<'_> {
 
 /// Whether an error means that the agent is unreachable or busy, as during a restart.
 pub fn is_agent_unavailable(error: &Error) -> bool {
-    error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
+    error.exit == Exit::Unreachable || error.problem.code == Some(ProblemCode::Unavailable)
 }

@@ -34,7 +34,7 @@ pub struct DockerEngine {
     pub(crate) docker: DockerClient,
     pub(crate) compose: CommandLine,
     /// The directory to which `sidecar up` has sent the project.
-    pub sent_to: Option<PathBuf>,
+    pub upload_directory: Option<PathBuf>,
     pub(crate) override_file: PathBuf,
     pub(crate) hashes_dependencies: bool,
 }
@@ -163,9 +163,9 @@ impl Engine for DockerEngine {
     async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
-        returned: &mut BTreeMap<String, String>,
+        restored_ids: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
-        let created = snapshot.create_container(&self.docker, returned).await;
+        let created = snapshot.create_container(&self.docker, restored_ids).await;
         let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
         // Tag the restored container's image before the snapshot's tag is removed. The end of the
         // command retries this and reports any failure.
@@ -203,12 +203,12 @@ impl Engine for DockerEngine {
         self.inspect(&id).await
     }
 
-    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
-        let Some(root) = &self.sent_to else {
+    fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error> {
+        let Some(root) = &self.upload_directory else {
             return Ok(());
         };
         let changed = ProjectDirectory::open(root)
-            .and_then(|mut directory| directory.apply_phase(event, Some(services)));
+            .and_then(|mut directory| directory.apply_phase(phase, Some(services)));
         changed.map_err(|error| {
             command_error("cannot update the bind-mounted files", &error.to_string())
         })

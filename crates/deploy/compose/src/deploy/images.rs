@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, env};
 
 use discovery::docker::compose::PROJECT_LABEL;
 use docker::Image;
-use problem::{Code, Error, Problem};
+use problem::{Error, Problem, ProblemCode};
 
 use super::{
     build_context, build_log,
@@ -39,7 +39,7 @@ pub async fn build_and_pull(
         return Ok(());
     }
     console.warn_if_failed(snapshots::pin_images(&engine.docker, &release.project.name).await);
-    let provider = ImageProvider {
+    let provider = ImagePreparer {
         engine,
         release,
         progress,
@@ -49,14 +49,14 @@ pub async fn build_and_pull(
     provider.pull(options).await
 }
 
-struct ImageProvider<'a> {
+struct ImagePreparer<'a> {
     engine: &'a DockerEngine,
     release: &'a Release<'a>,
     progress: &'a dyn Progress,
     console: Console,
 }
 
-impl ImageProvider<'_> {
+impl ImagePreparer<'_> {
     async fn build(&self, services: &[&str]) -> Result<(), Error> {
         let private =
             build_context::write_build_overrides(self.engine, self.release.project, services)?;
@@ -78,7 +78,7 @@ impl ImageProvider<'_> {
         let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
         // Record the build even if it failed, since it may have finished some of its images.
         self.console.warn_if_failed(self.record_build(before).await);
-        outcome.map_err(|error| error.problem.with_code(Code::BuildFailed).into())
+        outcome.map_err(|error| error.problem.with_code(ProblemCode::BuildFailed).into())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier

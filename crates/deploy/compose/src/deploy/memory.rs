@@ -29,8 +29,8 @@ pub(super) fn measure_memory(containers: &[LocalContainer]) -> MemoryUsage {
 }
 
 /// Returns the number from a line such as `VmRSS: 812 kB`, or 0 if there is no such line.
-fn parse_kib_field(text: &str, title: &str) -> u64 {
-    let rest = text.lines().find_map(|line| line.strip_prefix(title));
+fn parse_kib_field(text: &str, field_name: &str) -> u64 {
+    let rest = text.lines().find_map(|line| line.strip_prefix(field_name));
     rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)
 }

@@ -101,7 +101,7 @@ pub(crate) fn last_addresses(
     let running = release.containers(service).filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
-        Some(recorded) if present.is_empty() && release.records_addresses(service) => {
+        Some(recorded) if present.is_empty() && release.should_record_addresses(service) => {
             recorded.clone()
         }
         _ => present,

@@ -143,10 +143,10 @@ impl<'a> Release<'a> {
     }
 
     /// Returns the name of the helper service that acquires a job's lock before the job starts.
-    pub fn lock_service_of(&self, job: &str) -> Option<String> {
+    pub fn job_lock_service(&self, job: &str) -> Option<String> {
         self.plan
-            .is_locked_job(job)
-            .then(|| self.plan.lock_name(job))
+            .is_job_needing_lock(job)
+            .then(|| self.plan.lock_service_name(job))
     }
 
     /// Whether the service's containers are announced to the cluster as instances.
@@ -165,7 +165,7 @@ impl<'a> Release<'a> {
 
     /// Whether the deploy records the service's IP addresses, so that the next deploy knows them
     /// even if the service is down then.
-    pub(super) fn records_addresses(&self, name: &str) -> bool {
+    pub(super) fn should_record_addresses(&self, name: &str) -> bool {
         self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
     }
 

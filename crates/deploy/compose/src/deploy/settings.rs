@@ -57,7 +57,7 @@ impl ComposeService {
     }
 
     /// Whether a published host port or port range is too small for this many containers.
-    pub(super) fn lacks_ports_for(&self, containers: usize) -> bool {
+    pub(super) fn has_too_few_host_ports_for(&self, containers: usize) -> bool {
         self.ports.iter().any(|port| {
             let published = port.published.as_str();
             let (first, last) = published.split_once('-').unwrap_or((published, published));
@@ -66,7 +66,7 @@ impl ComposeService {
     }
 
     pub(super) fn has_fixed_port(&self) -> bool {
-        self.lacks_ports_for(2)
+        self.has_too_few_host_ports_for(2)
     }
 
     /// Returns the reason, if any, why new containers cannot run alongside `old` existing ones.
@@ -77,7 +77,7 @@ impl ComposeService {
             .any(|network| network.has_fixed_address() || network.mac_address.is_some());
         if self.container_name.is_some() {
             Some("it has a container_name")
-        } else if self.lacks_ports_for(old.max(1) + self.replicas()) {
+        } else if self.has_too_few_host_ports_for(old.max(1) + self.replicas()) {
             Some("it publishes a fixed host port")
         } else if has_fixed_address || self.mac_address.is_some() {
             Some("it has a fixed IP or MAC address")

@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
-use discovery::docker::project::SNAPSHOT_LABEL;
+use discovery::docker::project::ROLLBACK_SNAPSHOT_LABEL;
 use docker::{ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ use crate::{
 /// Name prefix of snapshot images.
 const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
 /// Repository of the tags that protect images from deletion. Each tag is a container ID.
-const IN_USE_REPOSITORY: &str = "sidecar-in-use";
+const PINNED_IMAGE_REPOSITORY: &str = "sidecar-in-use";
 
 /// A saved container: an image of its files, and its settings.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +49,7 @@ pub(super) async fn list_snapshots(
         let image = docker.image(&name).await.context(what)?;
         snapshots.extend(Snapshot::parse(
             &name,
-            image.label(SNAPSHOT_LABEL).unwrap_or_default(),
+            image.label(ROLLBACK_SNAPSHOT_LABEL).unwrap_or_default(),
         ));
     }
     Ok(snapshots)
@@ -64,7 +64,7 @@ pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Erro
     let containers = engine::containers(docker, project).await?;
     for container in containers.iter().filter(|container| !container.is_stand_in) {
         match docker
-            .tag(&container.image_id, IN_USE_REPOSITORY, &container.id)
+            .tag(&container.image_id, PINNED_IMAGE_REPOSITORY, &container.id)
             .await
         {
             // The image is already gone, which only matters if a snapshot is needed.
@@ -82,13 +82,13 @@ pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
     let pattern = format!("{SNAPSHOT_REPOSITORY}/*");
     let names = docker
         .image_names(&[
-            Filter::Reference(IN_USE_REPOSITORY),
+            Filter::Reference(PINNED_IMAGE_REPOSITORY),
             Filter::Reference(&pattern),
         ])
         .await
         .context(what)?;
     for name in &names {
-        if let Some((IN_USE_REPOSITORY, id)) = name.split_once(':')
+        if let Some((PINNED_IMAGE_REPOSITORY, id)) = name.split_once(':')
             && !names
                 .iter()
                 .any(|other| other.starts_with(&format!("{SNAPSHOT_REPOSITORY}/{id}")))
@@ -122,14 +122,14 @@ impl Snapshot {
         let repository = format!("{SNAPSHOT_REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
         docker
-            .commit(id, &repository, tag, (SNAPSHOT_LABEL, &label))
+            .commit(id, &repository, tag, (ROLLBACK_SNAPSHOT_LABEL, &label))
             .await?;
         Ok(snapshot)
     }
 
     /// Returns a snapshot that uses the container's original image, without the files that it
     /// wrote.
-    pub(super) fn without_files(&self) -> Self {
+    pub(super) fn with_original_image(&self) -> Self {
         Self {
             image: self.container.image_id.clone(),
             ..self.clone()
@@ -141,16 +141,16 @@ impl Snapshot {
     pub(super) async fn create_container(
         &self,
         docker: &DockerClient,
-        returned: &mut BTreeMap<String, String>,
+        restored_ids: &mut BTreeMap<String, String>,
     ) -> Result<String, EngineError> {
-        let (settings, further_networks) = self.create_request(returned);
+        let (settings, further_networks) = self.create_request(restored_ids);
         let id = docker
             .create_container(&self.container.name, settings)
             .await?;
         for (network, endpoint) in further_networks {
             docker.connect_to_network(&id, &network, &endpoint).await?;
         }
-        returned.extend(
+        restored_ids.extend(
             self.description["Id"]
                 .as_str()
                 .map(|old| (old.to_owned(), id.clone())),
@@ -181,11 +181,14 @@ impl Snapshot {
 
     /// Returns the body of the create request, and the additional networks to connect afterwards:
     /// Docker before 25 accepts only one network at creation.
-    fn create_request(&self, returned: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
+    fn create_request(
+        &self,
+        restored_ids: &BTreeMap<String, String>,
+    ) -> (Value, Vec<(String, Value)>) {
         let described = &self.description;
         let short_id = self.container.id.as_str();
         let mut host_settings = described["HostConfig"].to_string();
-        for (old, new) in returned {
+        for (old, new) in restored_ids {
             host_settings = host_settings.replace(old, new);
         }
         let mut settings = described["Config"].clone();
@@ -196,7 +199,7 @@ impl Snapshot {
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
-        settings["Labels"][SNAPSHOT_LABEL] = json!("");
+        settings["Labels"][ROLLBACK_SNAPSHOT_LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
         // Clear the hostname and ports that Docker filled in by itself. It rejects them when
@@ -235,7 +238,8 @@ mod tests {
         for (release, labels) in sys::release_fixtures::fixture_files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
             let snapshot =
-                Snapshot::parse("saved", labels[SNAPSHOT_LABEL].as_str().unwrap()).unwrap();
+                Snapshot::parse("saved", labels[ROLLBACK_SNAPSHOT_LABEL].as_str().unwrap())
+                    .unwrap();
             let (settings, _) = snapshot.create_request(&BTreeMap::new());
             assert_eq!(
                 [

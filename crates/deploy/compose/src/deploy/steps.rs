@@ -71,7 +71,7 @@ impl<'a> Release<'a> {
 
     /// Marks more containers as outdated. These are dependents with `restart: true`, which Compose
     /// restarts with their dependency, and services that must be replaced together with an outdated
-    /// one (see `with_companions`).
+    /// one (see `services_replaced_with`).
     fn mark_dependents_outdated(&self, changes: &mut Changes) {
         let is_changed = |name: &'a str, changes: &Changes| {
             self.containers(name)
@@ -90,7 +90,7 @@ impl<'a> Release<'a> {
                     || is_changed(name, changes)
                     || self.changed_ingress(name, changes).is_some()
                 {
-                    let services = self.with_companions(name, changes);
+                    let services = self.services_replaced_with(name, changes);
                     // Mark the containers as outdated only if a dependency restarts the service, or
                     // if other services must be replaced together with it.
                     if restarts || services.len() > 1 {
@@ -115,7 +115,7 @@ impl<'a> Release<'a> {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
                 && !changes.outdated.contains(&container.id)
-                && container.last_run >= self.last_change_of_home()
+                && container.last_run >= self.last_data_move_time()
         };
         let mounts_files = self.is_local(job)
             && self.service(job).label(FILES_CHECKSUM_LABEL).is_none()
@@ -129,7 +129,7 @@ impl<'a> Release<'a> {
 
     /// When any of the project's data last moved to another host. That data may have come from an
     /// older backup.
-    fn last_change_of_home(&self) -> Option<Timestamp> {
+    fn last_data_move_time(&self) -> Option<Timestamp> {
         let homes = self
             .plan
             .service_names()
@@ -178,7 +178,7 @@ impl<'a> Release<'a> {
             && self.is_local(name)
             && !current
                 .iter()
-                .all(|container| self.is_passed_and_healthy(container, changes))
+                .all(|container| self.passed_deploy_and_is_healthy(container, changes))
         {
             steps.push(Step::Check(vec![name]));
         }
@@ -187,21 +187,21 @@ impl<'a> Release<'a> {
 
     /// Whether a container passed the checks of the deploy that created it, and was healthy or
     /// drained when this run began.
-    fn is_passed_and_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
+    fn passed_deploy_and_is_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
         let name = &container.service;
         let is_unchecked =
             changes.record.listens_on_no_port(name) && !self.has_user_health_check(container);
-        let is_in_order =
+        let is_acceptable =
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced(name) && container.has_labels;
         container.health.is_passing()
             && container.status != ContainerState::Paused
             && !changes.record.unfinished.contains_key(name)
-            && (!is_instance || self.instance(container).is_some_and(is_in_order))
+            && (!is_instance || self.instance(container).is_some_and(is_acceptable))
     }
 
     fn plan_replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
-        let services = self.with_companions(name, changes);
+        let services = self.services_replaced_with(name, changes);
         let strategy = if self.changed_ingress(name, changes).is_some() {
             Strategy::StopFirst("its published ports move to another container")
         } else if services.len() > 1 {
@@ -229,7 +229,7 @@ impl<'a> Release<'a> {
             (UpdateOrder::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
             }
-            (_, Some(obstacle)) => obstacle,
+            (_, Some(blocker)) => blocker,
             (UpdateOrder::StartFirst, None) => return Strategy::StartFirst,
             _ if self.has_direct_callers(name) => {
                 "clients connect to it directly, so it must keep its IP address"
@@ -239,7 +239,7 @@ impl<'a> Release<'a> {
             }
             // The ingress label implies `order: start-first`.
             _ if self.ingress_of(name).is_some() => return Strategy::StartFirst,
-            _ if changes.has_neighbours(name) => return Strategy::ViaTemporary,
+            _ if changes.has_address_caching_callers(name) => return Strategy::ViaTemporary,
             _ => return Strategy::StartFirst,
         };
         Strategy::StopFirst(reason)
@@ -284,7 +284,7 @@ impl<'a> Release<'a> {
 
     /// Returns the service, followed by its *companions*, which are replaced with it: a changed
     /// ingress, and the services that share its namespaces or volumes, directly or indirectly.
-    fn with_companions(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
+    fn services_replaced_with(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
         let mut services = vec![name];
         services.extend(self.changed_ingress(name, changes));
         let is_running = |other: &&str| !self.is_job(other) && self.replicas(other) > 0;
@@ -311,7 +311,7 @@ impl<'a> Release<'a> {
                 continue;
             }
             if self.needs_container_name_of(orphan)
-                || orphan.has_fixed_endpoint()
+                || orphan.has_fixed_port_or_address()
                 || orphan.has_writable_mount
             {
                 first.push(Step::Retire(service));

@@ -88,7 +88,11 @@ pub async fn require_daemon_identity(
     identity: &[String],
 ) -> Result<(), Error> {
     // If the daemon is unreachable, later requests report that.
-    let own = docker.info().await.unwrap_or_default().identifying_values();
+    let own = docker
+        .info()
+        .await
+        .unwrap_or_default()
+        .into_identity_fields();
     if own
         .iter()
         .zip(identity)

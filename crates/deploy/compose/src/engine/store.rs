@@ -19,7 +19,7 @@ use super::list_volumes;
 use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
     errors::{DockerErrorContext as _, command_error},
-    plan::{Placement, Plan, links::called_stand_in},
+    plan::{Placement, Plan, links::link_target_stand_in},
     project::{LocalContainer, MountSource, Project, SavedContainer},
 };
 
@@ -79,17 +79,21 @@ impl PlacementStore {
     /// Stores the placement of a plan. The release records that `sidecar deploy` stored in the same
     /// volume are preserved.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
-        self.replace(&plan.project.name, self.next_body(plan, first_file))
-            .await
+        self.replace(
+            &plan.project.name,
+            self.updated_placement_body(plan, first_file),
+        )
+        .await
     }
 
     /// Whether the placement of a plan is stored already.
     pub(crate) fn is_up_to_date(&self, plan: &Plan<'_>) -> bool {
-        self.body()
-            .is_some_and(|stored| *stored == self.next_body(plan, stored.file.as_ref()))
+        self.body().is_some_and(|stored| {
+            *stored == self.updated_placement_body(plan, stored.file.as_ref())
+        })
     }
 
-    fn next_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
+    fn updated_placement_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
         let mut body = placement_body(plan, first_file);
         if let Some(earlier) = self.body() {
             body.releases = earlier.releases.clone();
@@ -189,7 +193,7 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
         ..PlacementBody::default()
     };
     for (name, service) in &plan.project.services {
-        let stand_in = called_stand_in(plan, name).filter(|_| plan.is_active(name));
+        let stand_in = link_target_stand_in(plan, name).filter(|_| plan.is_active(name));
         if stand_in.is_some() || plan.local.contains(name.as_str()) {
             let networks = service.networks.keys().cloned().collect();
             body.peers.push(Peer {
@@ -240,7 +244,7 @@ pub fn last_placement(
     containers: &[LocalContainer],
 ) -> Option<Placement> {
     let mut placement = match (in_file, stored) {
-        (Some(in_file), _) if in_file.is_from_0_4_0() => in_file,
+        (Some(in_file), _) if in_file.is_from_version_0_4_0() => in_file,
         (in_file, stored) => stored
             .or(in_file)
             .or_else(|| placement_from_containers(project, containers))?,
@@ -306,7 +310,7 @@ mod tests {
                 labels[PLACEMENT_LABEL],
                 "{release}"
             );
-            sys::release_fixtures::assert_messages_survive::<Placement>([stored
+            sys::release_fixtures::assert_messages_round_trip::<Placement>([stored
                 .body
                 .unwrap()
                 .decisions

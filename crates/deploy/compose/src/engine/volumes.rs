@@ -23,7 +23,7 @@ use crate::{
     plan::{self, Placement},
     project::{
         FileState, LocalContainer, MountContents, MountRecord, MountScan, MountSource, Project,
-        contents::{self, archive_has_data, has_only_logs, is_named_for_logs},
+        contents::{self, archive_has_data, has_log_directory_name, has_only_logs},
     },
 };
 
@@ -43,14 +43,14 @@ pub async fn scan_project(
     let mut scan = MountScan {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
-        log_directories: log_directories(project, &records),
+        log_directories: abandoned_log_directories(project, &records),
         foreign_mounts: mounts_of_other_projects(docker, project, chosen, containers).await,
         similar_containers: Vec::new(),
     };
     if !scan.foreign_mounts.is_empty() {
         scan.similar_containers = containers_of_similar_projects(docker, project).await;
     }
-    let mut doubtful = Vec::new();
+    let mut volumes_to_scan = Vec::new();
     for source in sources_to_scan(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_bind_source(project, source, &records, &mut scan),
@@ -59,11 +59,18 @@ pub async fn scan_project(
             _ if is_source_unchanged(project, &source, containers) => {
                 scan.contents.push((source, FileState::Data.into()));
             }
-            _ => doubtful.push(source),
+            _ => volumes_to_scan.push(source),
         }
     }
-    let seeks_spares = previous.is_none() && containers.is_empty();
-    let warnings = scan_volumes(docker, &project.name, doubtful, seeks_spares, &mut scan).await?;
+    let include_undeclared = previous.is_none() && containers.is_empty();
+    let warnings = scan_volumes(
+        docker,
+        &project.name,
+        volumes_to_scan,
+        include_undeclared,
+        &mut scan,
+    )
+    .await?;
     project.scan = scan;
     Ok(warnings)
 }
@@ -105,14 +112,14 @@ pub(crate) fn sources_to_scan(
 
 /// Finds the directories that services stop mounting in this run, and that contain only logs. This
 /// happens, for example, when each version is deployed from its own directory.
-fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
+fn abandoned_log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
     let is_left_with_logs = |record: &&MountRecord| {
         let MountSource::Path(path) = &record.source else {
             return false;
         };
         !record.is_former
             && project.next_mount_source(&record.service, record).as_ref() != Some(&record.source)
-            && (is_named_for_logs(path) || is_named_for_logs(record.path.as_ref()))
+            && (has_log_directory_name(path) || has_log_directory_name(record.path.as_ref()))
             && has_only_logs(path)
     };
     records
@@ -249,7 +256,7 @@ async fn scan_volumes(
     docker: &DockerClient,
     project: &str,
     wanted: Vec<MountSource>,
-    seeks_spares: bool,
+    include_undeclared: bool,
     scan: &mut MountScan,
 ) -> Result<Vec<Problem>, Error> {
     let mut warnings = Vec::new();
@@ -261,14 +268,14 @@ async fn scan_volumes(
         let (name, shows_use) = (&volume.name, volume.label(PROJECT_LABEL) == Some(project));
         let source = match wanted.iter().find(|source| source.volume() == Some(name)) {
             Some(source) => source.clone(),
-            None if shows_use && seeks_spares => MountSource::Volume(name.to_owned()),
+            None if shows_use && include_undeclared => MountSource::Volume(name.to_owned()),
             None => continue,
         };
         if !has_image {
             image::ensure_stand_in_image(docker).await?;
             has_image = true;
         }
-        let made = volume_fill_time(docker, name).await;
+        let made = volume_populated_at(docker, name).await;
         let has_data = volume_has_data(docker, name).await;
         let files = if has_data == Ok(false) {
             FileState::None
@@ -293,7 +300,7 @@ async fn scan_volumes(
 }
 
 /// Returns when a volume was filled, or its creation time if this user cannot read its files.
-async fn volume_fill_time(docker: &DockerClient, name: &str) -> Option<Timestamp> {
+async fn volume_populated_at(docker: &DockerClient, name: &str) -> Option<Timestamp> {
     let volume = docker.volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
     let path = volume.mountpoint.filter(|path| !path.is_empty())?;

@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde::{Deserialize, Serialize};
 
-use super::tree::with_path;
+use super::tree::prefix_error_with_path;
 
 /// Git's mode of a symbolic link.
 pub const SYMLINK_MODE: u32 = 0o120_000;
@@ -34,7 +34,7 @@ impl FileContent {
     pub fn from_path(path: &Path) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
-            Err(error) if !is_not_found(&error) => return Err(with_path(path)(error)),
+            Err(error) if !is_not_found(&error) => return Err(prefix_error_with_path(path)(error)),
             _ => return Ok(None),
         };
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
@@ -44,7 +44,7 @@ impl FileContent {
         } else {
             File::open(path).and_then(|file| add_to_hash(&mut hash, file))
         }
-        .map_err(with_path(path))?;
+        .map_err(prefix_error_with_path(path))?;
         Ok(Some(Self {
             id: HEXLOWER.encode(hash.finish().as_ref()),
             mode: if metadata.is_symlink() {
@@ -64,7 +64,7 @@ pub(super) fn is_not_found(error: &io::Error) -> bool {
 pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(match fs::read_link(path) {
         Ok(target) => Box::new(io::Cursor::new(target.into_os_string().into_vec())),
-        Err(_) => Box::new(File::open(path).map_err(with_path(path))?),
+        Err(_) => Box::new(File::open(path).map_err(prefix_error_with_path(path))?),
     })
 }
 
@@ -81,28 +81,28 @@ pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> 
 
 /// Creates a directory and its parents with mode 0755, regardless of the umask, so that containers
 /// of any user can read them.
-pub fn make_directory(path: &Path) -> io::Result<()> {
+pub fn create_world_readable_directory(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
         return Ok(());
     };
-    make_directory(parent)?;
-    fs::create_dir(path).map_err(with_path(path))?;
+    create_world_readable_directory(parent)?;
+    fs::create_dir(path).map_err(prefix_error_with_path(path))?;
     copy_owner(parent, path);
-    fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(with_path(path))
+    fs::set_permissions(path, Permissions::from_mode(0o755)).map_err(prefix_error_with_path(path))
 }
 
 pub fn make_private_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    make_directory(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(with_path(path))
+    create_world_readable_directory(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(prefix_error_with_path(path))
 }
 
-pub(super) fn copy_owner(model: &Path, path: &Path) {
-    if let Ok(model) = model.metadata() {
+pub(super) fn copy_owner(reference: &Path, path: &Path) {
+    if let Ok(reference) = reference.metadata() {
         // Ignore failure: only root can change the owner, and only root needs to.
-        let _ = lchown(path, Some(model.uid()), Some(model.gid()));
+        let _ = lchown(path, Some(reference.uid()), Some(reference.gid()));
     }
 }
 

@@ -24,7 +24,7 @@ use super::{
     manifest::Manifest,
     root::{self, ConfinedDirectory, content_of},
     sqlite::DatabaseUse,
-    tree::{STATE_DIRECTORY, with_path},
+    tree::{STATE_DIRECTORY, prefix_error_with_path},
 };
 
 const UPLOAD_RECORD_FILE: StateFile = StateFile {
@@ -32,10 +32,10 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 256 << 20,
     kind: RetentionPolicy::Secret,
-    loss_effect: "`sidecar up` no longer replaces files that are not in Git",
+    consequence_if_lost: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
-const CONTENTS_DIRECTORY: &str = "contents";
+const FILE_CONTENTS_DIRECTORY: &str = "contents";
 /// Subdirectory with backups of host files that were overwritten by files listed under `include` in
 /// `sidecar.yaml`.
 pub(super) const BACKUPS_DIRECTORY: &str = "replaced";
@@ -46,11 +46,11 @@ pub struct UploadRecord {
     pub manifest: Manifest,
     pub history: History,
     pub(super) changes: Vec<FileChange>,
-    pub copies: Vec<UnfinishedCopy>,
+    pub copies: Vec<UnfinishedDataCopy>,
     /// The state of each data copy that an unfinished `--move-data` left behind, by volume or
     /// directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) copy_states: BTreeMap<String, CopyState>,
+    pub(super) copy_states: BTreeMap<String, DataCopyState>,
     /// Fingerprints of data copies, as recorded by version 0.7.0. They include copies that a
     /// container had modified. Version 0.7.0 deletes every copy listed here, so new entries are
     /// never added.
@@ -63,7 +63,7 @@ pub struct UploadRecord {
 
 /// The state of a volume or directory that a failed `--move-data` copied to this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyState {
+pub struct DataCopyState {
     /// A fingerprint of the copied files. If they no longer match it, they were written to later
     /// and are protected like any other data.
     pub fingerprint: String,
@@ -73,7 +73,7 @@ pub struct CopyState {
 
 crate::tuple_struct! {
     /// A volume or directory that a move has begun to fill.
-    pub struct UnfinishedCopy {
+    pub struct UnfinishedDataCopy {
         pub service: String,
         pub source: String,
     }
@@ -103,9 +103,9 @@ impl UploadRecord {
         self.history.all_variables(&self.manifest.environment)
     }
 
-    pub fn copy_state(&self, source: &str) -> Option<CopyState> {
+    pub fn copy_state(&self, source: &str) -> Option<DataCopyState> {
         match self.fingerprints.get(source) {
-            Some(fingerprint) => Some(CopyState {
+            Some(fingerprint) => Some(DataCopyState {
                 fingerprint: fingerprint.clone(),
                 is_changed: true,
             }),
@@ -113,7 +113,7 @@ impl UploadRecord {
         }
     }
 
-    pub fn add_copy(&mut self, copy: UnfinishedCopy, state: CopyState) {
+    pub fn add_copy(&mut self, copy: UnfinishedDataCopy, state: DataCopyState) {
         self.fingerprints.remove(&copy.source);
         self.copy_states.insert(copy.source.clone(), state);
         if !self.copies.contains(&copy) {
@@ -177,7 +177,7 @@ impl ProjectDirectory {
         let parse = |bytes: &[u8]| Ok(json::decode(&String::from_utf8_lossy(bytes))?);
         let record = UPLOAD_RECORD_FILE
             .read(&own, parse)
-            .map_err(with_path(&own.join(UPLOAD_RECORD_FILE.name)))?;
+            .map_err(prefix_error_with_path(&own.join(UPLOAD_RECORD_FILE.name)))?;
         Ok(Self {
             root: root.to_owned(),
             record: record.unwrap_or_default(),
@@ -225,7 +225,7 @@ impl ProjectDirectory {
             let id = stored.file_name();
             let mut changes = self.record.changes.iter();
             if !changes.any(|change| change.involves_content(&id.to_string_lossy())) {
-                fs::remove_file(stored.path()).map_err(with_path(&stored.path()))?;
+                fs::remove_file(stored.path()).map_err(prefix_error_with_path(&stored.path()))?;
             }
         }
         Ok(())
@@ -233,7 +233,7 @@ impl ProjectDirectory {
 
     /// Records that these services now run on this host, so the data that an unfinished move copied
     /// for them counts as their real data.
-    pub fn mark_copies_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
+    pub fn mark_data_copies_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let UploadRecord {
             copies,
             copy_states,
@@ -254,17 +254,17 @@ impl ProjectDirectory {
 
     /// Updates the files that `services` mount for a deploy phase: a rollback restores their old
     /// contents, and the other phases write the new ones. `None` means all services.
-    pub fn apply_phase(&mut self, event: DeployPhase, services: Option<&[&str]>) -> io::Result<()> {
-        let is_meant =
+    pub fn apply_phase(&mut self, phase: DeployPhase, services: Option<&[&str]>) -> io::Result<()> {
+        let is_selected =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
         let mut due = Vec::new();
         for change in self
             .record
             .changes
             .iter()
-            .filter(|change| change.services.iter().any(is_meant))
+            .filter(|change| change.services.iter().any(is_selected))
         {
-            let wanted = if event == DeployPhase::Rollback {
+            let wanted = if phase == DeployPhase::Rollback {
                 &change.before
             } else {
                 &change.after
@@ -274,11 +274,11 @@ impl ProjectDirectory {
         self.apply_file_changes(&due, &|_, content| {
             self.contents_directory().join(&content.id)
         })?;
-        if event != DeployPhase::Success || due.is_empty() {
+        if phase != DeployPhase::Success || due.is_empty() {
             return Ok(());
         }
         for change in &mut self.record.changes {
-            change.services.retain(|name| !is_meant(name));
+            change.services.retain(|name| !is_selected(name));
         }
         self.forget_finished_changes()
     }
@@ -355,7 +355,7 @@ impl ProjectDirectory {
     }
 
     pub(super) fn store_content(&self, content: &FileContent, source: &Path) -> io::Result<()> {
-        let path = format!("{CONTENTS_DIRECTORY}/{}", content.id);
+        let path = format!("{FILE_CONTENTS_DIRECTORY}/{}", content.id);
         self.state_directory()?
             .write_file(&path, &mut root::open(source)?, 0o600)
     }
@@ -373,7 +373,9 @@ impl ProjectDirectory {
     }
 
     fn contents_directory(&self) -> PathBuf {
-        self.root.join(STATE_DIRECTORY).join(CONTENTS_DIRECTORY)
+        self.root
+            .join(STATE_DIRECTORY)
+            .join(FILE_CONTENTS_DIRECTORY)
     }
 
     fn state_directory(&self) -> io::Result<ConfinedDirectory> {

@@ -64,7 +64,7 @@ fn has_own_repository(directory: &Path) -> bool {
 /// A repository's config can run commands, so root runs Git as the directory's owner. Git then
 /// rejects a repository of any other user. For that check to work, Git must not see `SUDO_UID` or
 /// the exceptions in the system config.
-fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
+fn run_git_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
     let mut git = git_command(directory);
     if rustix::process::geteuid().is_root() {
         let owner = directory.metadata().ok()?;
@@ -88,8 +88,8 @@ fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
 pub fn current_commit(directory: &Path) -> Option<String> {
     // `directory` may be empty if it is the parent of a bare file name, so prefix it with `.`.
     let directory = &Path::new(".").join(directory);
-    let head = run_as_owner(directory, &["rev-parse", "--verify", "HEAD"])?;
-    let changes = run_as_owner(
+    let head = run_git_as_owner(directory, &["rev-parse", "--verify", "HEAD"])?;
+    let changes = run_git_as_owner(
         directory,
         &["status", "--porcelain", "--untracked-files=no"],
     )?;
@@ -98,7 +98,7 @@ pub fn current_commit(directory: &Path) -> Option<String> {
 }
 
 /// Whether the checked-out commit is a proper ancestor of `commit`, which a host has reported.
-pub fn is_behind(directory: &Path, commit: &str) -> bool {
+pub fn is_head_behind(directory: &Path, commit: &str) -> bool {
     let is_ancestor = |pair: [&str; 2]| {
         run_blocking(
             git_command(directory)
@@ -206,7 +206,7 @@ fn list_untracked(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
 /// Lists the tracked files at or below `path` in a clone on the host. Returns `None` if there is no
 /// repository that Git can read.
 pub fn tracked_files_at(directory: &Path, path: &str) -> Option<Vec<String>> {
-    let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
+    let listed = run_git_as_owner(directory, &["ls-files", "-z", "--", path])?;
     Some(listed.split_terminator('\0').map(str::to_owned).collect())
 }
 
@@ -244,9 +244,9 @@ mod tests {
             "add code",
             "-c user.name=a -c user.email=a@b commit -m first",
         ] {
-            run_as_owner(path, &line.split(' ').collect::<Vec<_>>()).expect(line);
+            run_git_as_owner(path, &line.split(' ').collect::<Vec<_>>()).expect(line);
         }
-        run_as_owner(path, &["config", "filter.spy.clean", "id -u > user; cat"]).unwrap();
+        run_git_as_owner(path, &["config", "filter.spy.clean", "id -u > user; cat"]).unwrap();
         fs::write(path.join(".gitattributes"), "code filter=spy").unwrap();
         let head = current_commit(path).unwrap();
         assert_eq!(head.len(), SHORT_COMMIT_LENGTH);

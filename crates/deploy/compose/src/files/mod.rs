@@ -31,7 +31,7 @@ mod tuple;
 mod upload;
 
 pub use self::{
-    directory::{CopyState, DeployPhase, ProjectDirectory, UnfinishedCopy},
+    directory::{DataCopyState, DeployPhase, ProjectDirectory, UnfinishedDataCopy},
     environment::Environment,
     manifest::{Label, Link, Manifest, ManifestEntry},
     mount::ProjectMount,
@@ -39,6 +39,6 @@ pub use self::{
     root::perform_operation,
     rule::Conflict,
     scratch::ScratchDirectory,
-    tree::{STATE_DIRECTORY, relative_path, with_path},
+    tree::{STATE_DIRECTORY, prefix_error_with_path, relative_path},
     upload::Upload,
 };

@@ -56,7 +56,7 @@ impl ParentDirectory<'_> {
                 "put sidecar.yaml next to the Compose file; or, if {root} holds only this \
                  project, allow the upload by creating this marker on the host"
             ))
-            .run(format!(
+            .with_command(format!(
                 "mkdir -m 700 {}",
                 shell_quote(&record.to_string_lossy())
             ))

@@ -25,7 +25,7 @@ use sys::{
     subprocess::program_output::{failure_message, run_blocking},
 };
 
-use super::tree::with_path;
+use super::tree::prefix_error_with_path;
 
 /// A file operation, passed as a JSON argument to `sidecar session`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,12 +49,15 @@ impl FileOperation {
         // complete content from content cut short by a killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
         let path = env::temp_dir().join(name);
-        let mut spool = DraftFile::create(path.clone(), 0o600).map_err(with_path(&path))?;
-        spool.copy_from(input).map_err(with_path(&path))?;
+        let mut spool =
+            DraftFile::create(path.clone(), 0o600).map_err(prefix_error_with_path(&path))?;
+        spool
+            .copy_from(input)
+            .map_err(prefix_error_with_path(&path))?;
         let mut sudo = sudo_self_command()?;
         sudo.args(["session", &json::encode_text(self)]);
         let output = sudo
-            .stdin(File::open(&path).map_err(with_path(&path))?)
+            .stdin(File::open(&path).map_err(prefix_error_with_path(&path))?)
             .output()?;
         failure_message("sudo", &output)
             .map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))

@@ -18,9 +18,11 @@ use std::{
 use sys::{files::draft::DraftFile, json};
 
 use super::{
-    content::{self, FileContent, SYMLINK_MODE, copy_owner, is_not_found, make_directory},
+    content::{
+        self, FileContent, SYMLINK_MODE, copy_owner, create_world_readable_directory, is_not_found,
+    },
     privileged::{FileOperation, can_sudo, has_foreign_owner, is_write_denied},
-    tree::{parent_directories, walk, with_path},
+    tree::{parent_directories, prefix_error_with_path, walk},
 };
 
 /// Temporary name of a file while it is being written.
@@ -113,7 +115,9 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
         FileOperation::Read(path) => {
             let mut file = content::open(path)?.take(SUDO_READ_BYTES_MAX);
             if io::copy(&mut file, &mut io::stdout())? == SUDO_READ_BYTES_MAX {
-                return Err(with_path(path)(io::ErrorKind::FileTooLarge.into()));
+                return Err(prefix_error_with_path(path)(
+                    io::ErrorKind::FileTooLarge.into(),
+                ));
             }
             io::stdout().flush()
         }
@@ -126,7 +130,9 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
         }
         FileOperation::Put { path, mode } => write_atomically(path, input, *mode),
         FileOperation::Remove(path) => remove(path),
-        FileOperation::RemoveEmptyDirectory(path) => fs::remove_dir(path).map_err(with_path(path)),
+        FileOperation::RemoveEmptyDirectory(path) => {
+            fs::remove_dir(path).map_err(prefix_error_with_path(path))
+        }
     }
 }
 
@@ -165,8 +171,8 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
 pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContent>> {
     match FileContent::from_path(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
-            let answer = FileOperation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
-            Ok(serde_json::from_slice(&answer)?)
+            let output = FileOperation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
+            Ok(serde_json::from_slice(&output)?)
         }
         outcome => outcome,
     }
@@ -178,7 +184,7 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
     let draft = path.with_file_name(TEMPORARY_FILE_NAME);
     let write = || {
         let directory = path.parent().unwrap_or(path);
-        make_directory(directory)?;
+        create_world_readable_directory(directory)?;
         let is_new = path.symlink_metadata().is_err();
         if !is_new {
             remove_empty_directories(path)?;
@@ -201,12 +207,12 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
         }
         draft.persist(path)
     };
-    write().map_err(with_path(path))
+    write().map_err(prefix_error_with_path(path))
 }
 
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if !is_not_found(&error) => Err(with_path(path)(error)),
+        Err(error) if !is_not_found(&error) => Err(prefix_error_with_path(path)(error)),
         _ => Ok(()),
     }
 }

@@ -102,7 +102,7 @@ impl FileFacts<'_> {
         if wanted.as_ref() == self.found {
             return (FileAction::Keep, None);
         }
-        if let Some(problem) = self.risk_to_live_data() {
+        if let Some(problem) = self.live_data_problem() {
             return (FileAction::Keep, Some(problem.into()));
         }
         let is_lost =
@@ -136,7 +136,7 @@ impl FileFacts<'_> {
 
     /// Returns a problem if the upload would replace or delete a file that a service uses for data.
     /// This applies even if Git has a copy of the file.
-    fn risk_to_live_data(&self) -> Option<Problem> {
+    fn live_data_problem(&self) -> Option<Problem> {
         let path = self.path;
         if self.new.is_some() {
             return (self.database_use == DatabaseUse::Written).then(|| {

@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     content::{self, is_not_found},
-    tree::with_path,
+    tree::prefix_error_with_path,
 };
 
 pub const FILES_SUBDIRECTORY: &str = "files";
@@ -50,7 +50,7 @@ impl ScratchDirectory {
 
     /// Makes each host path appear in the view as a symlink to its target, or hides it if the
     /// target is `None`.
-    pub(super) fn override_in_view(
+    pub(super) fn override_mirrored_paths(
         &self,
         paths: impl IntoIterator<Item = (PathBuf, Option<PathBuf>)>,
     ) -> io::Result<()> {
@@ -77,23 +77,24 @@ impl ScratchDirectory {
             None => self.path.join(VIEW_SUBDIRECTORY),
         };
         if view.is_symlink() {
-            fs::remove_file(&view).map_err(with_path(&view))?;
+            fs::remove_file(&view).map_err(prefix_error_with_path(&view))?;
         }
         if view.is_dir() {
             targets
                 .keys()
                 .try_for_each(|name| remove_all(&view.join(name)))?;
         } else {
-            fs::create_dir(&view).map_err(with_path(&view))?;
+            fs::create_dir(&view).map_err(prefix_error_with_path(&view))?;
             let entries = directory.read_dir().into_iter().flatten().flatten();
             for entry in entries.filter(|entry| !targets.contains_key(&entry.file_name())) {
-                symlink(entry.path(), view.join(entry.file_name())).map_err(with_path(&view))?;
+                symlink(entry.path(), view.join(entry.file_name()))
+                    .map_err(prefix_error_with_path(&view))?;
             }
         }
         for (name, target) in targets {
             if let Some(target) = target {
                 let link = view.join(name);
-                symlink(target, &link).map_err(with_path(&link))?;
+                symlink(target, &link).map_err(prefix_error_with_path(&link))?;
             }
         }
         Ok(view)
@@ -103,7 +104,7 @@ impl ScratchDirectory {
 /// Removes a tree if it exists. For a symlink, removes only the link.
 fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Err(error) if !is_not_found(&error) => Err(with_path(path)(error)),
+        Err(error) if !is_not_found(&error) => Err(prefix_error_with_path(path)(error)),
         _ => Ok(()),
     }
 }

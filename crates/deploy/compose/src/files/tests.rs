@@ -83,7 +83,7 @@ impl Site {
 
         let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
         for entry in upload.missing_files() {
-            let source = content::open(&checkout.join(upload.offered_path(entry)));
+            let source = content::open(&checkout.join(upload.path_in_checkout(entry)));
             upload.receive_file(entry, &mut source.unwrap()).unwrap();
         }
         upload
@@ -112,7 +112,7 @@ impl Site {
             });
         }
         let mut upload = self.receive(manifest, laptop.path());
-        let view = upload.build_view().unwrap();
+        let view = upload.build_preview_directory().unwrap();
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
@@ -229,7 +229,7 @@ fn shapes([path, key, deep]: [&'static str; 3]) -> impl Strategy<Value = Files> 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(64, 2000)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::quick_or_full_suite(64, 2000)))]
 
     #[test]
     fn links_and_changes_of_type_touch_nothing_outside_the_sent_files(
@@ -330,7 +330,7 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
             ..Manifest::default()
         };
         let mut upload = site.receive(manifest, &laptop.root());
-        upload.build_view().unwrap();
+        upload.build_preview_directory().unwrap();
         assert_eq!(upload.plan_changes(&[], &[], &[]).is_empty(), is_inside);
         upload.install().unwrap();
         assert_eq!(site.read("secrets/key").is_some(), is_inside);
@@ -460,7 +460,7 @@ fn checkout_is_behind_only_its_descendants() {
             .output();
         assert!(git.unwrap().status.success(), "{line}");
     }
-    let is_behind = |commit| super::git::is_behind(root.path(), commit);
+    let is_behind = |commit| super::git::is_head_behind(root.path(), commit);
     assert_eq!(
         ["new", "HEAD", "old", "unknown"].map(is_behind),
         [true, false, false, false]

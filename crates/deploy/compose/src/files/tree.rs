@@ -75,7 +75,7 @@ fn filtered_entries(
 
 fn ignore_vanished(error: walkdir::Error) -> Option<io::Error> {
     let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
-    let error = with_path(&path.unwrap_or_default())(error.into_io_error()?);
+    let error = prefix_error_with_path(&path.unwrap_or_default())(error.into_io_error()?);
     (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
 }
 
@@ -93,7 +93,7 @@ pub(super) fn parent_directories(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns a function that prefixes an I/O error with `path`.
-pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
+pub fn prefix_error_with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

@@ -79,7 +79,7 @@ impl Upload {
         let mut paths = directory.record.paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {
-            paths.extend(outdated_links(root, &manifest));
+            paths.extend(symlinks_replaced_by_directories(root, &manifest));
         }
         let installed = ConfinedDirectory::new(root.to_owned(), paths.clone());
         let mut found = Vec::new();
@@ -100,7 +100,7 @@ impl Upload {
                 // list them.
                 (Err(_), _) if old.includes(&path) && !manifest.includes(&path) => {}
                 (Err(_), _)
-                    if has_relinked_parent(root, &path, directory.last_saved())
+                    if parent_became_symlink(root, &path, directory.last_saved())
                         && file.is_some() => {}
                 _ => {
                     let content = file.and_then(|file| {
@@ -144,7 +144,7 @@ impl Upload {
     }
 
     /// Returns the path of a file in the sender's checkout, before symlinks were resolved.
-    pub fn offered_path<'a>(&'a self, entry: &'a ManifestEntry) -> &'a str {
+    pub fn path_in_checkout<'a>(&'a self, entry: &'a ManifestEntry) -> &'a str {
         let mut linked = self.linked.iter();
         let linked = linked.find(|linked| linked.real_path.as_ref() == Some(&entry.path));
         &linked
@@ -172,14 +172,14 @@ impl Upload {
 
     /// Builds a view of the project's directory as it will be after the upload, and returns its
     /// path.
-    pub fn build_view(&self) -> io::Result<PathBuf> {
+    pub fn build_preview_directory(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
         let deleted = self
             .found
             .iter()
             .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none());
         self.scratch
-            .override_in_view(deleted.map(|(path, _)| (root.join(path), None)))?;
+            .override_mirrored_paths(deleted.map(|(path, _)| (root.join(path), None)))?;
         let received = self
             .missing_files()
             .into_iter()
@@ -193,13 +193,13 @@ impl Upload {
                 let link = self.content_path(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
-        self.scratch.override_in_view(
+        self.scratch.override_mirrored_paths(
             links
                 .chain(files)
                 .map(|(entry, target)| (root.join(&entry.path), Some(target))),
         )?;
         self.scratch
-            .override_in_view([(root.join(STATE_DIRECTORY), None)])?;
+            .override_mirrored_paths([(root.join(STATE_DIRECTORY), None)])?;
         let record = UploadRecord {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
@@ -278,8 +278,8 @@ impl Upload {
             .collect();
         let (mut conflicts, mut manifest) = (Vec::<Conflict>::new(), self.manifest.clone());
         for (path, found) in &self.found {
-            let users = || mounts.iter().filter(|mount| mount.contains(path));
-            let case = FileFacts {
+            let mounts_of_file = || mounts.iter().filter(|mount| mount.contains(path));
+            let facts = FileFacts {
                 path,
                 new: self.manifest.entry(path),
                 old: self.directory.record.manifest.entry(path),
@@ -289,26 +289,26 @@ impl Upload {
                     .is_some_and(|found| self.directory.record.was_sent(path, found)),
                 is_included: self.manifest.includes(path),
                 database_use: self.directory.database_use(path, &self.manifest),
-                is_mounted_read_write: users().any(|mount| mount.may_be_empty),
-                file_writer: users()
+                is_mounted_read_write: mounts_of_file().any(|mount| mount.may_be_empty),
+                file_writer: mounts_of_file()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
                     .map(|mount| &*mount.service),
                 writable: ProjectMount::find_writable(mounts, path).map(|mount| WritableMount {
                     service: &mount.service,
                     path: &mount.path,
-                    is_untouched: self.predates_mount(path, mount),
-                    is_used_here: users().any(|mount| chosen.contains(&&*mount.service)),
+                    is_untouched: self.existed_before_first_mount(path, mount),
+                    is_used_here: mounts_of_file().any(|mount| chosen.contains(&&*mount.service)),
                     data: data
                         .iter()
                         .find(|(path, _)| **path == mount.path)
                         .map(|(_, file)| &**file),
                 }),
             };
-            let (verdict, conflict) =
-                case.decide_action(&|id| git::has_object(&self.directory.root, id));
+            let (action, conflict) =
+                facts.decide_action(&|id| git::has_object(&self.directory.root, id));
             conflicts.extend(conflict);
-            record_file_action(&mut manifest, &case, &verdict);
-            let after = match verdict {
+            record_file_action(&mut manifest, &facts, &action);
+            let after = match action {
                 FileAction::Put(after) => after,
                 FileAction::Displace(after) => {
                     self.displaced.push(path.clone());
@@ -316,7 +316,7 @@ impl Upload {
                 }
                 FileAction::Keep
                     if self.directory.record.unfinished_change(path).is_some()
-                        && (case.was_sent || found.is_none()) =>
+                        && (facts.was_sent || found.is_none()) =>
                 {
                     found.clone()
                 }
@@ -325,14 +325,15 @@ impl Upload {
             if found.is_none() && after.is_some() {
                 conflicts.extend(self.type_conflict(path));
             }
-            conflicts.extend(self.missing_privilege_problem(&case).map(Conflict::from));
-            let users: Vec<_> = users().collect();
-            let change = self.build_file_change(&case, after, &users, chosen, running);
-            let waits = !change.services.is_empty() && !self.is_needed_before_deploy(&case, &users);
+            conflicts.extend(self.missing_privilege_problem(&facts).map(Conflict::from));
+            let mounts_of_file: Vec<_> = mounts_of_file().collect();
+            let change = self.build_file_change(&facts, after, &mounts_of_file, chosen, running);
+            let waits = !change.services.is_empty()
+                && !self.is_needed_before_deploy(&facts, &mounts_of_file);
             self.changes.push((change, waits));
         }
         self.manifest = manifest;
-        align_type_changes(&mut self.changes);
+        group_file_type_changes(&mut self.changes);
         if !self.displaced.is_empty() {
             let what = format!(
                 "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
@@ -351,9 +352,9 @@ impl Upload {
     }
 
     /// Reports a problem if changing this file needs root, and the login user cannot use sudo.
-    fn missing_privilege_problem(&self, case: &FileFacts<'_>) -> Option<Problem> {
-        let (path, file) = (case.path, self.directory.root.join(case.path));
-        let is_private = case.found.is_some_and(|found| found.mode & 0o004 == 0);
+    fn missing_privilege_problem(&self, facts: &FileFacts<'_>) -> Option<Problem> {
+        let (path, file) = (facts.path, self.directory.root.join(facts.path));
+        let is_private = facts.found.is_some_and(|found| found.mode & 0o004 == 0);
         let problem = if root::is_parent_read_only(&file) {
             Problem::failed(
                 "files",
@@ -362,7 +363,7 @@ impl Upload {
                     file.parent()?.display()
                 ),
             )
-        } else if is_private && case.new.is_some() && has_foreign_owner(&file) {
+        } else if is_private && facts.new.is_some() && has_foreign_owner(&file) {
             Problem::warning(
                 "files",
                 format!(
@@ -404,33 +405,36 @@ impl Upload {
     /// mounts the file.
     fn build_file_change(
         &self,
-        case: &FileFacts<'_>,
+        facts: &FileFacts<'_>,
         after: Option<FileContent>,
-        users: &[&ProjectMount],
+        mounts_of_file: &[&ProjectMount],
         chosen: &[&str],
         running: &[&str],
     ) -> FileChange {
-        let found = case.found.cloned();
+        let found = facts.found.cloned();
         let before = self
             .directory
             .record
-            .unfinished_change(case.path)
+            .unfinished_change(facts.path)
             .map_or(&found, |change| &change.before)
             .clone();
-        let mut services: Vec<_> = users.iter().map(|mount| mount.service.clone()).collect();
+        let mut services: Vec<_> = mounts_of_file
+            .iter()
+            .map(|mount| mount.service.clone())
+            .collect();
         services.retain(|name| running.contains(&&**name) || chosen.contains(&&**name));
         if before == after || !services.iter().any(|name| running.contains(&&**name)) {
             services.clear();
         }
-        let innermost = users
+        let innermost = mounts_of_file
             .iter()
             .map(|mount| &mount.path)
             .max_by_key(|path| path.len());
         // A placeholder file such as `.gitkeep` shows that its directory is needed even when empty.
-        let kept_directory =
-            (!is_placeholder(Path::new(case.path))).then(|| innermost.cloned().unwrap_or_default());
+        let kept_directory = (!is_placeholder(Path::new(facts.path)))
+            .then(|| innermost.cloned().unwrap_or_default());
         FileChange {
-            path: case.path.to_owned(),
+            path: facts.path.to_owned(),
             kept_directory,
             before,
             found,
@@ -441,16 +445,20 @@ impl Upload {
 
     /// Whether a file must be written before its service is deployed: Compose reads it, or its
     /// mount source is missing and would look like a data directory.
-    fn is_needed_before_deploy(&self, case: &FileFacts<'_>, users: &[&ProjectMount]) -> bool {
-        case.new.is_some_and(|new| new.is_setting)
-            || users
+    fn is_needed_before_deploy(
+        &self,
+        facts: &FileFacts<'_>,
+        mounts_of_file: &[&ProjectMount],
+    ) -> bool {
+        facts.new.is_some_and(|new| new.is_setting)
+            || mounts_of_file
                 .iter()
                 .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
     /// Whether a file predates the service's first use of the mount, so that a user wrote it rather
     /// than a container.
-    fn predates_mount(&self, path: &str, mount: &ProjectMount) -> bool {
+    fn existed_before_first_mount(&self, path: &str, mount: &ProjectMount) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
             return false;
@@ -492,12 +500,12 @@ impl Upload {
     fn first_unknown_file(
         &self,
         path: &str,
-        counts: fn(&Path) -> bool,
+        should_visit: fn(&Path) -> bool,
         is_known: impl Fn(&str) -> bool,
     ) -> Option<String> {
         let real = self.directory.root.join(path).canonicalize().ok()?;
         walk_files(&real, |entry| {
-            counts(entry) && !entry.ends_with(TEMPORARY_FILE_NAME)
+            should_visit(entry) && !entry.ends_with(TEMPORARY_FILE_NAME)
         })
         .find_map(|file| {
             let Ok((file, _)) = file else {
@@ -612,7 +620,7 @@ impl Upload {
 
 /// Makes the changes consistent when a directory becomes a file or symlink, or the reverse: the
 /// path must change at the same time as the files below it. `changes` must be sorted by path.
-fn align_type_changes(changes: &mut [(FileChange, bool)]) {
+fn group_file_type_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {
         let position = |path: &str| {
@@ -644,7 +652,7 @@ fn align_type_changes(changes: &mut [(FileChange, bool)]) {
 /// Lists the paths at which the release has a directory, but the host's own Git checkout has a
 /// tracked symlink. Such a link is left over from an earlier commit rather than made by the host's
 /// owner.
-fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
+fn symlinks_replaced_by_directories(root: &Path, manifest: &Manifest) -> Vec<String> {
     let directories: BTreeSet<_> = manifest
         .entries
         .iter()
@@ -659,7 +667,7 @@ fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
 
 /// Whether a parent directory of `path` was replaced by a symlink since the last deploy. `sidecar
 /// up` never uploaded a file to the link's target, so it must not delete any there.
-fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
+fn parent_became_symlink(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
     let mut parents =
         parent_directories(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
@@ -667,14 +675,14 @@ fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>)
 
 /// Updates the manifest for a file's action: drops a withheld file, and keeps the original sender
 /// of an unchanged secret.
-fn record_file_action(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
-    let Ok(position) = manifest.entry_index(case.path) else {
+fn record_file_action(manifest: &mut Manifest, facts: &FileFacts<'_>, action: &FileAction) {
+    let Ok(position) = manifest.entry_index(facts.path) else {
         return;
     };
     let entry = &mut manifest.entries[position];
-    if *verdict == FileAction::Withhold {
+    if *action == FileAction::Withhold {
         manifest.entries.remove(position);
-    } else if let Some(old) = case.old.filter(|old| {
+    } else if let Some(old) = facts.old.filter(|old| {
         old.content.id == entry.content.id && old.sender.is_some() && entry.sender.is_some()
     }) {
         entry.sender.clone_from(&old.sender);

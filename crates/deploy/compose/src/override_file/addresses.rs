@@ -76,7 +76,7 @@ impl StandInAddresses {
             let mut addresses = addresses.iter().copied();
             addresses.find(|address| subnet.contains(address) && !fixed.contains(address))
         };
-        for name in stand_ins_in(plan, network, subnet) {
+        for name in stand_ins_needing_address(plan, network, subnet) {
             let container = plan
                 .newest_container(&name)
                 .filter(|container| container.is_stand_in);
@@ -102,7 +102,7 @@ impl StandInAddresses {
 
 /// Returns the stand-ins in a network that need an address. A stand-in that inherits the fixed
 /// address of the service it replaces is left out.
-fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
+fn stand_ins_needing_address(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
     let mut names = Vec::new();
     for (name, service) in &plan.project.services {
         let Some(attachment) = service.networks.get(network) else {
@@ -114,8 +114,8 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
         if plan.has_ingress(name) {
             names.push(plan.ingress_name(name));
         }
-        let has_address = plan.project.is_own_network(network)
-            && attachment.has_fixed_address_like(subnet.addr());
+        let has_address = plan.project.is_private_network(network)
+            && attachment.has_fixed_address_in_family(subnet.addr());
         if plan.placement.stand_ins.contains_key(name) && !has_address {
             names.push(name.clone());
         }

@@ -18,8 +18,8 @@ const ADDITIONAL_CONTEXTS_KEY: &str = "additional_contexts";
 /// if there are none.
 pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
     match (remote_build(plan, name), &plan.project.services[name].build) {
-        (Some(build), _) => with_builder_contexts(plan, build, build.whole.clone()),
-        (None, Some(build)) => with_builder_contexts(plan, build, Value::Null),
+        (Some(build), _) => redirect_remote_contexts(plan, build, build.whole.clone()),
+        (None, Some(build)) => redirect_remote_contexts(plan, build, Value::Null),
         (None, None) => Value::Null,
     }
 }
@@ -33,11 +33,12 @@ pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideE
         .filter_map(|name| remote_build(plan, name).or_else(|| services[*name].build.as_ref()))
         .collect();
     while let Some(build) = open.pop() {
-        for (_, name) in remote_contexts(plan, build) {
+        for (_, name) in remote_service_contexts(plan, build) {
             let base = &services[name];
             let build = base.build.as_ref();
             let settings = OverrideEntry {
-                build: build.map(|build| with_builder_contexts(plan, build, build.whole.clone())),
+                build: build
+                    .map(|build| redirect_remote_contexts(plan, build, build.whole.clone())),
                 image: base.image.clone(),
                 platform: base.platform.clone(),
                 profiles: base.profiles.clone(),
@@ -75,8 +76,8 @@ fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build
 
 /// Redirects each additional context of `build` that refers to a remote service to one of the
 /// [`build_only_services`], and adds the result to `settings`.
-fn with_builder_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
-    for (context, name) in remote_contexts(plan, build) {
+fn redirect_remote_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
+    for (context, name) in remote_service_contexts(plan, build) {
         settings[ADDITIONAL_CONTEXTS_KEY][context] =
             json!(format!("service:{}", builder_service_name(plan, name)));
     }
@@ -85,7 +86,7 @@ fn with_builder_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) ->
 
 /// Returns the additional build contexts of the form `service:NAME` whose service does not run on
 /// this host, as (context, service).
-fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
+fn remote_service_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
     let contexts = build.additional_contexts.iter();
     contexts
         .filter_map(|(context, source)| {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use discovery::docker::project::JOB_LABEL;
 use serde_json::json;
 
-use super::renewal::image_of;
+use super::renewal::stand_in_image;
 use crate::{
     engine::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
     rules::order::reachable_from, stand_in::LOCK_COMMAND,
@@ -34,7 +34,7 @@ pub(crate) fn add_lock(
         cluster_name(project, name),
     ];
     container.entrypoint.extend_from_slice(&dependencies);
-    container.image = Some(image_of(plan, &plan.lock_name(name)).to_owned());
+    container.image = Some(stand_in_image(plan, &plan.lock_service_name(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
     // The lock container has all the job's dependencies, so that the job can start as soon as the
@@ -52,7 +52,8 @@ pub(crate) fn add_lock(
     job.set_label(JOB_LABEL, &dependencies.join(","));
     // `"restart": true` makes `docker compose restart` wait for the lock too.
     let completed = json!({ "condition": "service_completed_successfully", "restart": true });
-    job.depends_on.insert(plan.lock_name(name), completed);
+    job.depends_on
+        .insert(plan.lock_service_name(name), completed);
     container
 }
 

@@ -16,14 +16,14 @@ pub mod unmanaged;
 use discovery::docker::project::{
     DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL,
 };
-use net::linux::stand_in::{PARTNER_PREFIX, PARTNERS_MAX, format_port};
+use net::linux::stand_in::{PARTNER_PREFIX, PARTNER_SERVICES_MAX, format_port};
 use serde_json::json;
 
 use self::{
     addresses::StandInAddresses,
     override_entry::OverrideEntry,
     recreation::is_recreated_by_plan,
-    renewal::{grace_period_of, has_older_image, image_of},
+    renewal::{has_older_image, stand_in_grace_period, stand_in_image},
 };
 use crate::{
     engine::image,
@@ -36,12 +36,13 @@ use crate::{
         targets::{PROJECT_NAME_PLACEHOLDER, split_link},
     },
     stand_in::{
-        CHECK_COMMAND, CHECK_RETRIES, PROXY_DIRECTORY, SKIPPED_JOB_COMMAND, STAND_IN_COMMAND,
+        HEALTHCHECK_COMMAND, HEALTHCHECK_RETRIES, PROXY_DIRECTORY, SKIPPED_JOB_COMMAND,
+        STAND_IN_COMMAND,
     },
 };
 
 /// Number of entry point arguments before a stand-in's ports: binary, subcommand and service.
-const ARGS_BEFORE_PORTS: usize = 3;
+const ENTRYPOINT_ARGS_BEFORE_PORTS: usize = 3;
 
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
 /// socket.
@@ -52,10 +53,10 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     for (name, service) in &plan.project.services {
         if plan.runs_here(name) {
             let mut settings = local_entry(plan, name);
-            if plan.is_locked_job(name) {
+            if plan.is_job_needing_lock(name) {
                 let lock =
                     jobs::add_lock(plan, name, &mut settings, base(name), cluster_service_name);
-                text += &lock.to_yaml(&plan.lock_name(name), "");
+                text += &lock.to_yaml(&plan.lock_service_name(name), "");
             }
             text += &settings.to_yaml(name, "");
             if plan.starts_regardless_of_profile(name) && !service.profiles.is_empty() {
@@ -71,13 +72,13 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                     replacing_stand_in_entry(base(name), plan, name, placement),
                 ),
                 None if plan.is_skipped_job(name) => skipped_job_entry(base(name), plan, name),
-                None => wrong_host_entry(base(name), plan, name).scaled_to_zero(),
+                None => wrong_host_error_entry(base(name), plan, name).scaled_to_zero(),
             };
             text += &settings.to_yaml(name, " !override");
             if plan.cluster.has_locks && plan.project.is_job(name) {
                 text += &base(name)
                     .scaled_to_zero()
-                    .to_yaml(&plan.lock_name(name), "");
+                    .to_yaml(&plan.lock_service_name(name), "");
             }
         }
         if plan.placement.doubled.contains(name) {
@@ -106,7 +107,7 @@ fn cluster_service_name(project: &Project, name: &str) -> String {
     format!(
         "{}/{name}",
         project.services[name]
-            .project_override()
+            .project_name_override()
             .unwrap_or(PROJECT_NAME_PLACEHOLDER)
     )
 }
@@ -148,7 +149,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
             settings.set_aliases(network, link_aliases(plan, name, network));
         }
     }
-    leave_ports_to_ingress(&mut settings, plan, name);
+    delegate_ports_to_ingress(&mut settings, plan, name);
     // Start the stand-ins first, so that their names resolve immediately, even if this service is
     // started alone.
     for callee in project
@@ -178,7 +179,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         }
     }
     // Make Compose first remove the container that has the same `container_name`.
-    for other in project.name_conflicts(name) {
+    for other in project.container_name_conflicts(name) {
         if !plan.runs_here(other)
             && (plan.is_active(other) || plan.superseding_service(other).is_some())
         {
@@ -188,7 +189,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     settings
 }
 
-fn leave_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
+fn delegate_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
     let service = &plan.project.services[name];
     if plan.has_ingress(name) {
         for port in service.published_ports().map(format_port) {
@@ -242,8 +243,8 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
 
 /// Sets the image and the stop grace period of the stand-in `name`.
 fn set_image_and_grace_period(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
-    settings.image = Some(image_of(plan, name).to_owned());
-    let period = grace_period_of(plan, name);
+    settings.image = Some(stand_in_image(plan, name).to_owned());
+    let period = stand_in_grace_period(plan, name);
     settings.stop_grace_period = period.map(|period| format!("{}s", period.as_secs()));
 }
 
@@ -266,7 +267,7 @@ fn replacing_stand_in_entry(
                     .cloned(),
             );
         }
-        None => args.extend(partner_arguments(project, name)),
+        None => args.extend(shared_hostname_arguments(project, name)),
     }
     for (label, value) in &service.labels {
         settings
@@ -278,7 +279,7 @@ fn replacing_stand_in_entry(
     // If several services use this `container_name`, give it to the stand-in as a network alias
     // instead. Only one container can have a given name, but several can share an alias.
     let shared_name = project
-        .name_conflicts(name)
+        .container_name_conflicts(name)
         .next()
         .and(service.container_name.as_deref());
     if shared_name.is_none() {
@@ -290,7 +291,7 @@ fn replacing_stand_in_entry(
     for (network, attachment) in &service.networks {
         // Copy the service's network settings only in a network that is private to this host. In
         // any other network, the service itself may be using its fixed address.
-        if project.is_own_network(network) {
+        if project.is_private_network(network) {
             settings
                 .networks
                 .insert(network.clone(), attachment.whole.clone());
@@ -316,10 +317,10 @@ fn replacing_stand_in_entry(
         let retries = if has_older_image(plan, name) {
             1
         } else {
-            CHECK_RETRIES
+            HEALTHCHECK_RETRIES
         };
         // A health check blocks until the state changes: see `stand_in::health`.
-        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
+        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH, HEALTHCHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }
@@ -336,16 +337,21 @@ fn adjacent_stand_in_entry(
     }
     set_image_and_grace_period(&mut settings, plan, &plan.adjacent_stand_in_name(name));
     let args = &mut settings.entrypoint;
-    let lasting = plan.retained_container(&plan.adjacent_stand_in_name(name));
-    match lasting.filter(|container| !container.entrypoint.is_empty()) {
+    let retained = plan.retained_container(&plan.adjacent_stand_in_name(name));
+    match retained.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing container's arguments, so that it is not recreated. They need no
         // update. The stand-in opens more ports when the proxy asks. If a new service shares the
         // hostname, its own stand-in lists this service in a `partner` argument.
         Some(kept) => {
-            args.truncate(ARGS_BEFORE_PORTS);
-            args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
+            args.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
+            args.extend(
+                kept.entrypoint
+                    .iter()
+                    .skip(ENTRYPOINT_ARGS_BEFORE_PORTS)
+                    .cloned(),
+            );
         }
-        None => args.extend(partner_arguments(plan.project, name)),
+        None => args.extend(shared_hostname_arguments(plan.project, name)),
     }
     if !plan.is_active(name) {
         settings.profiles.clone_from(&service.profiles);
@@ -359,7 +365,7 @@ fn adjacent_stand_in_entry(
 fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let service = &plan.project.services[name];
     set_image_and_grace_period(&mut settings, plan, &plan.ingress_name(name));
-    settings.entrypoint.truncate(ARGS_BEFORE_PORTS);
+    settings.entrypoint.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
     settings
         .entrypoint
         .extend(service.published_ports().map(format_port));
@@ -380,20 +386,20 @@ fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> Ov
 
 /// Returns the stand-in's arguments that list its *partners*: the services that share one of its
 /// hostnames.
-fn partner_arguments(project: &Project, name: &str) -> Vec<String> {
+fn shared_hostname_arguments(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
         .callees(name)
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
-        .take(PARTNERS_MAX)
+        .take(PARTNER_SERVICES_MAX)
         .map(|other| format!("{PARTNER_PREFIX}{}", cluster_service_name(project, other)))
         .collect()
 }
 
 /// Settings for a container that replaces a skipped job and exits successfully at once.
 fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) -> OverrideEntry {
-    settings.image = Some(image_of(plan, job).to_owned());
+    settings.image = Some(stand_in_image(plan, job).to_owned());
     settings.network_mode = Some("none");
     settings.entrypoint = [image::BINARY_PATH, SKIPPED_JOB_COMMAND, job]
         .map(str::to_owned)
@@ -405,8 +411,12 @@ fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) ->
 /// Settings for a container that makes `docker compose run` fail at once, with a message that names
 /// the right host. The stand-in binary fails in that way if it gets an argument that is not a port,
 /// even in version 0.4.0.
-fn wrong_host_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
-    let hint = plan.host_hint(name).replace('$', "$$");
+fn wrong_host_error_entry(
+    mut settings: OverrideEntry,
+    plan: &Plan<'_>,
+    name: &str,
+) -> OverrideEntry {
+    let hint = plan.suggested_host_text(name).replace('$', "$$");
     settings.entrypoint = [image::BINARY_PATH, STAND_IN_COMMAND, &hint, "run"]
         .map(str::to_owned)
         .into();

@@ -28,13 +28,13 @@ use api_types::Instance;
 
 use crate::{
     plan::{
-        Drawback, Plan,
+        Plan, StaleSettingsIssue,
         links::{NameResolution, name_resolutions},
     },
-    project::{LocalContainer, Project, mount::Persistence, targets::by_name_target},
+    project::{LocalContainer, Project, mount::Persistence, targets::hostname_link_target},
 };
 
-/// Which containers are recreated to fix a [`Drawback`].
+/// Which containers are recreated to fix a [`StaleSettingsIssue`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecreateScope {
     All,
@@ -60,28 +60,28 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     }
     plan.choose_adjacent_stand_ins();
     for name in &plan.local | &plan.tools {
-        let mut drawbacks = drawbacks_of(plan, name);
-        drawbacks.sort_by_key(|(recreate, _)| *recreate);
-        drawbacks.dedup();
+        let mut issues = stale_settings_issues(plan, name);
+        issues.sort_by_key(|(recreate, _)| *recreate);
+        issues.dedup();
         // Count disposable data too: a cache is also worth keeping.
-        let has_data = with_joining_services(plan, name)
+        let has_data = service_and_namespace_sharers(plan, name)
             .any(|name| plan.persistence(name) != Persistence::Stateless);
-        match drawbacks.first() {
-            Some((recreate, drawback))
+        match issues.first() {
+            Some((recreate, issue))
                 if *recreate == RecreateScope::All
                     || (*recreate == RecreateScope::WithoutData && !has_data) =>
             {
-                plan.recreated.insert(name, Some(drawback.clone()));
+                plan.recreated.insert(name, Some(issue.clone()));
             }
             _ => plan
-                .drawbacks
-                .extend(drawbacks.into_iter().map(|(_, drawback)| (name, drawback))),
+                .stale_settings_issues
+                .extend(issues.into_iter().map(|(_, issue)| (name, issue))),
         }
     }
     let joiners = plan
         .recreated
         .keys()
-        .flat_map(|name| with_joining_services(plan, name));
+        .flat_map(|name| service_and_namespace_sharers(plan, name));
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
@@ -91,11 +91,13 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
 /// Adds the recreations that Compose before 2.29.3 causes: it recreates a service whenever it
 /// recreates one of its dependencies. In `with_file` (the project with the override file) the
 /// dependencies include stand-ins, which the user does not expect.
-pub fn plan_dependent_recreations(plan: &mut Plan<'_>, with_file: &Project) {
+pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Project) {
     for name in plan.local.clone() {
         let is_cause = |other: &&str| {
             let is_added = !plan.project.services[name].depends_on.contains_key(*other);
-            let is_dependency = with_file.services[name].depends_on.contains_key(*other);
+            let is_dependency = overridden_project.services[name]
+                .depends_on
+                .contains_key(*other);
             let was_dependency =
                 plan.is_moving(other) && plan.project.callees(name).any(|callee| callee == *other);
             (is_added && is_dependency) || was_dependency
@@ -108,7 +110,7 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, with_file: &Project) {
             plan.recreated
                 .entry(name)
                 .or_default()
-                .get_or_insert_with(|| Drawback::Dependency(other.to_owned()));
+                .get_or_insert_with(|| StaleSettingsIssue::Dependency(other.to_owned()));
         }
     }
 }
@@ -119,7 +121,7 @@ pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) 
         && plan.hashes.get(&container.service) == Some(&container.hash)
 }
 
-/// Whether `up` recreates a service because it moves between hosts or has a [`Drawback`]. Neither
+/// Whether `up` recreates a service because it moves between hosts or has a [`StaleSettingsIssue`]. Neither
 /// would happen with plain Compose on one host.
 pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
@@ -127,83 +129,95 @@ pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns a service, plus the local services that join its namespaces or volumes. Compose
 /// recreates them all together.
-fn with_joining_services<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn service_and_namespace_sharers<'a>(
+    plan: &Plan<'a>,
+    name: &'a str,
+) -> impl Iterator<Item = &'a str> {
     let local = plan.local.iter().copied();
     let joiners = local.filter(move |local| plan.project.joins_namespaces_of(local, name));
     joiners.chain([name])
 }
 
-fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(RecreateScope, Drawback)> {
+fn stale_settings_issues<'a>(
+    plan: &Plan<'a>,
+    name: &'a str,
+) -> Vec<(RecreateScope, StaleSettingsIssue)> {
     let Some(container) = plan.retained_container(name) else {
         return Vec::new();
     };
-    let (meanings, mut drawbacks) = (name_resolutions(plan, name), Vec::new());
+    let (resolutions, mut issues) = (name_resolutions(plan, name), Vec::new());
     for (host, target) in &container.links {
-        let meaning = meanings.get(host.as_str());
-        drawbacks.extend(match direct_callee(plan, host, target, meaning) {
-            Some(callee) => detour_drawback(plan, name, host, callee),
-            None => wrong_link_scope(plan, name, host, target, meaning)
-                .map(|recreate| (recreate, Drawback::WrongLink(host.clone()))),
-        });
+        let resolution = resolutions.get(host.as_str());
+        issues.extend(
+            match linked_direct_service(plan, host, target, resolution) {
+                Some(callee) => needless_stand_in_issue(plan, name, host, callee),
+                None => recreate_scope_for_wrong_link(plan, name, host, target, resolution)
+                    .map(|recreate| (recreate, StaleSettingsIssue::WrongLink(host.clone()))),
+            },
+        );
     }
-    for (host, meaning) in &meanings {
-        for callee in meaning.services.iter().filter(|callee| **callee != name) {
-            drawbacks.extend(drawback_of_call(plan, container, host, meaning, callee));
+    for (host, resolution) in &resolutions {
+        for callee in resolution.services.iter().filter(|callee| **callee != name) {
+            issues.extend(call_routing_issue(
+                plan, container, host, resolution, callee,
+            ));
         }
     }
     let mut unknown = plan.implied_ports(name);
-    let known = known_ports(plan, name);
+    let known = announced_ports(plan, name);
     unknown
         .retain(|port| !known.contains(port) && !plan.placement.guesses[name].ports.contains(port));
-    drawbacks.extend(
-        unknown
-            .into_iter()
-            .map(|port| (RecreateScope::WithoutData, Drawback::UnknownPort(port))),
-    );
-    drawbacks
+    issues.extend(unknown.into_iter().map(|port| {
+        (
+            RecreateScope::WithoutData,
+            StaleSettingsIssue::UnknownPort(port),
+        )
+    }));
+    issues
 }
 
 /// Returns the `SidecarDirect` service whose stand-in a link points to.
-fn direct_callee<'a>(
+fn linked_direct_service<'a>(
     plan: &Plan<'a>,
     host: &str,
     target: &str,
-    meaning: Option<&NameResolution<'a>>,
+    resolution: Option<&NameResolution<'a>>,
 ) -> Option<&'a str> {
-    let mut services = meaning?.services.iter().copied();
+    let mut services = resolution?.services.iter().copied();
     services.find(|callee| {
         plan.is_direct(callee)
             && plan.adjacent_stand_ins.contains(callee)
-            && (target == by_name_target(host) || target == *callee)
+            && (target == hostname_link_target(host) || target == *callee)
     })
 }
 
-fn detour_drawback(
+fn needless_stand_in_issue(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
     callee: &str,
-) -> Option<(RecreateScope, Drawback)> {
+) -> Option<(RecreateScope, StaleSettingsIssue)> {
     let service = &plan.project.services[caller];
-    let drawback = Drawback::Detour(callee.to_owned());
+    let issue = StaleSettingsIssue::NeedlessStandIn(callee.to_owned());
     if service.depends_on.contains_key(callee) || service.mentions_host(host) {
-        return Some((RecreateScope::All, drawback));
+        return Some((RecreateScope::All, issue));
     }
     // For a caller with data, report this only in the run in which the callee gets the label. Such
     // a caller is usually a database, which calls few services.
-    let is_news = plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
-    is_news.then_some((RecreateScope::WithoutData, drawback))
+    let should_report =
+        plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
+    should_report.then_some((RecreateScope::WithoutData, issue))
 }
 
-fn wrong_link_scope(
+fn recreate_scope_for_wrong_link(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
     target: &str,
-    meaning: Option<&NameResolution<'_>>,
+    resolution: Option<&NameResolution<'_>>,
 ) -> Option<RecreateScope> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
-    let Some(meaning) = meaning else {
+    let Some(resolution) = resolution else {
         // No service of the project has this hostname any more. The stale link still hides any
         // container of another project that has it.
         return match (
@@ -215,39 +229,42 @@ fn wrong_link_scope(
             _ => Some(RecreateScope::WithoutData),
         };
     };
-    match &meaning.target {
+    match &resolution.target {
         Some(right) if right == target => None,
-        Some(_) if meaning.services.iter().eq([&target]) => None,
+        Some(_) if resolution.services.iter().eq([&target]) => None,
         // The link reaches only some of the services with this name.
-        _ if meaning.services.len() > 1 && meaning.services.contains(target) => {
+        _ if resolution.services.len() > 1 && resolution.services.contains(target) => {
             Some(RecreateScope::WithoutData)
         }
         _ => Some(RecreateScope::All),
     }
 }
 
-fn drawback_of_call(
+fn call_routing_issue(
     plan: &Plan<'_>,
     caller: &LocalContainer,
     host: &str,
-    meaning: &NameResolution<'_>,
+    resolution: &NameResolution<'_>,
     callee: &str,
-) -> Option<(RecreateScope, Drawback)> {
+) -> Option<(RecreateScope, StaleSettingsIssue)> {
     let (project, link) = (plan.project, caller.links.get(host));
     let is_dependent = project.services[&caller.service]
         .depends_on
         .contains_key(callee);
-    let has_better_link = meaning.target.is_some() && meaning.target.as_ref() != link;
+    let has_better_link = resolution.target.is_some() && resolution.target.as_ref() != link;
     if link.is_none() && has_better_link && plan.placement.direct.contains(callee) {
-        return Some((RecreateScope::All, Drawback::NoLink(callee.to_owned())));
+        return Some((
+            RecreateScope::All,
+            StaleSettingsIssue::NoLink(callee.to_owned()),
+        ));
     }
-    if caller.is_running && loses_address(plan, callee, link) {
+    if caller.is_running && invalidates_cached_address(plan, callee, link) {
         let recreate = match has_better_link {
             true if is_dependent && plan.is_moving(callee) => RecreateScope::All,
             true => RecreateScope::WithoutData,
             false => RecreateScope::None,
         };
-        return Some((recreate, Drawback::NewAddress(callee.to_owned())));
+        return Some((recreate, StaleSettingsIssue::NewAddress(callee.to_owned())));
     }
     if link.is_some() || !has_better_link || !plan.local.contains(callee) {
         return None;
@@ -263,26 +280,28 @@ fn drawback_of_call(
     };
     let is_worth_a_note =
         is_dependent || plan.persistence(&caller.service) == Persistence::Stateless;
-    is_worth_a_note.then(|| (recreate, Drawback::NoLink(callee.to_owned())))
+    is_worth_a_note.then(|| (recreate, StaleSettingsIssue::NoLink(callee.to_owned())))
 }
 
 /// Whether `up` replaces the container to which `link` resolves for `callee`, so that the caller's
 /// cached address becomes invalid. A new version of a local service does not count, because plain
 /// Compose has the same effect.
-fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
-    let double = link.and_then(|_| plan.newest_container(&plan.adjacent_stand_in_name(callee)));
-    double
+fn invalidates_cached_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
+    let adjacent_stand_in =
+        link.and_then(|_| plan.newest_container(&plan.adjacent_stand_in_name(callee)));
+    adjacent_stand_in
         .or_else(|| plan.newest_container(callee))
         .is_some_and(|container| {
             container.is_running
                 && plan.recreated.contains_key(container.service.as_str())
                 && (container.is_stand_in || plan.is_moving(callee))
-                && (plan.project.is_called(callee) || !known_ports(plan, callee).is_empty())
+                && (plan.project.has_ports_or_dependents(callee)
+                    || !announced_ports(plan, callee).is_empty())
         })
 }
 
 /// The ports that a service's instances announce to the cluster.
-fn known_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
+fn announced_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
     plan.cluster
         .instances_of(plan.project.qualified_name(name))
         .flat_map(Instance::named_ports)

@@ -14,13 +14,13 @@ use crate::{
 /// Extra grace period for a stand-in to exit after its last caller.
 const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
-const RESTART_SUCCESS_TIME: Duration = Duration::from_secs(10);
+const STABLE_RESTART_UPTIME: Duration = Duration::from_secs(10);
 
 /// Marks outdated stand-ins for recreation: all of them if `is_asked`, otherwise only failed ones,
 /// such as those with a damaged image.
-pub fn renew_stand_ins(plan: &mut Plan<'_>, is_asked: bool) {
+pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
     for stand_in in outdated_stand_ins(plan) {
-        if is_asked || has_failed(plan, stand_in) {
+        if is_requested || has_failed(plan, stand_in) {
             plan.recreated.insert(&stand_in.service, None);
         }
     }
@@ -34,13 +34,13 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
         let name = &container.service;
         container.is_stand_in
             && (has_older_image(plan, name)
-                || grace_period_of(plan, name).is_some_and(|period| period < needed))
+                || stand_in_grace_period(plan, name).is_some_and(|period| period < needed))
     };
     plan.containers.iter().filter(is_outdated).collect()
 }
 
 /// Returns a stand-in's image. A retained container keeps its image, even from an older version.
-pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
+pub(crate) fn stand_in_image<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
         .retained_container(name)
         .and_then(|container| container.image.as_deref());
@@ -55,11 +55,11 @@ pub fn keeps_older_image(plan: &Plan<'_>) -> bool {
 }
 
 pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
-    image_of(plan, name) != image::STAND_IN_IMAGE
+    stand_in_image(plan, name) != image::STAND_IN_IMAGE
 }
 
 /// The `stop_grace_period` of a stand-in.
-pub(crate) fn grace_period_of(plan: &Plan<'_>, name: &str) -> Option<Duration> {
+pub(crate) fn stand_in_grace_period(plan: &Plan<'_>, name: &str) -> Option<Duration> {
     match plan.retained_container(name) {
         // A stand-in with an older image has no `stop_grace_period`, so Docker's default applies.
         Some(_) if has_older_image(plan, name) => None,
@@ -76,7 +76,7 @@ fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     }
     let times = plan.project.scan.at.zip(container.last_run);
     container.restarts > 0
-        && times.is_some_and(|(now, start)| now.since(start) < RESTART_SUCCESS_TIME)
+        && times.is_some_and(|(now, start)| now.since(start) < STABLE_RESTART_UPTIME)
 }
 
 /// The grace period for new stand-ins. It covers all services, since any may move to this host.

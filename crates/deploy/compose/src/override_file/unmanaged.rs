@@ -33,7 +33,8 @@ pub fn mark_active_profile_services(
         let has_stray = own.clone().any(|own| own.is_running && own.is_unmanaged());
         let has_run = own.any(|own| own.has_labels);
         let is_kept = previous.is_some_and(|previous| {
-            let was_tool = previous.is_from_0_4_0() && has_run && !previous.services.contains(name);
+            let was_tool =
+                previous.is_from_version_0_4_0() && has_run && !previous.services.contains(name);
             was_tool || previous.kept_tools.contains(name)
         });
         match active.contains(name) {
@@ -75,7 +76,7 @@ pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
 
 /// Warns that Compose started a second container of a stateful service (see
 /// [`is_stray_container`]), and says where the data that it wrote stays.
-pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
+pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
@@ -100,15 +101,15 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
 
 /// Whether Compose reads the override file. `seen` is the project as the user's `up` sees it, and
 /// `meant` the project with the override file.
-pub fn is_override_read(seen: &Project, meant: &Project) -> bool {
+pub fn is_override_read(as_loaded: &Project, intended: &Project) -> bool {
     fn role_labels(service: &ComposeService) -> [Option<&str>; 2] {
         [
             service.label(SERVICE_NAME_LABEL),
             service.label(STAND_IN_LABEL),
         ]
     }
-    meant.services.iter().all(|(name, service)| {
-        let other = seen.services.get(name);
+    intended.services.iter().all(|(name, service)| {
+        let other = as_loaded.services.get(name);
         other.is_some_and(|other| role_labels(other) == role_labels(service))
     })
 }
@@ -116,22 +117,22 @@ pub fn is_override_read(seen: &Project, meant: &Project) -> bool {
 /// Returns the stateful services that plain `docker compose up` would start although they should
 /// not run here: the cluster would not know them, or they would run alongside another host's
 /// instance. `seen` is the project as that command sees it.
-pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
+pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
         let is_started =
             service.profiles.is_empty() || planned.is_some_and(|planned| planned.is_switched_on);
         let is_elsewhere = planned.is_some() && plan.data_host(name).is_some();
         // A guest is not a cluster member, so the cluster never knows its services.
-        let is_in_order = plan.local.contains(name)
+        let is_as_planned = plan.local.contains(name)
             && (plan.cluster.is_guest || service.label(SERVICE_NAME_LABEL).is_some());
         is_started
-            && !is_in_order
+            && !is_as_planned
             && service.label(STAND_IN_LABEL).is_none()
-            && !seen.is_job(name)
+            && !as_loaded.is_job(name)
             && (service.is_stateful() || (is_elsewhere && service.data_label() != Some(false)))
     };
-    let services = seen.services.iter();
+    let services = as_loaded.services.iter();
     let unplanned = services.filter(|(name, service)| is_unplanned(name, service));
     unplanned.map(|(name, _)| name.as_str()).collect()
 }
@@ -151,7 +152,8 @@ pub fn is_override_passed(
         // Only the placement stored in the override file counts here. If the Compose files were
         // given with `-f`, version 0.4.0 always relied on the user to pass the override file too.
         return target.previous.as_ref().is_some_and(|own| {
-            own.is_passed || (own.is_from_0_4_0() && files.selection == FileSelection::Flags)
+            own.is_passed
+                || (own.is_from_version_0_4_0() && files.selection == FileSelection::Flags)
         });
     };
     let target = &target.path;

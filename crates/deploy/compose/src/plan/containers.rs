@@ -45,7 +45,7 @@ impl<'a> Plan<'a> {
 
     /// The containers whose restart policy `sidecar down` has suspended, and that run after this
     /// plan. Each comes with its original policy.
-    pub fn resumed_containers(&self) -> Vec<(&'a LocalContainer, RestartPolicy)> {
+    pub fn restart_policies_to_restore(&self) -> Vec<(&'a LocalContainer, RestartPolicy)> {
         let mut resumed = Vec::new();
         for name in &self.local {
             let policy = self.project.services[*name].restart_policy();

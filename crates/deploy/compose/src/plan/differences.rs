@@ -68,7 +68,7 @@ pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
                     "{name} trusts {proxy} by name in {variable}, but connections through sidecar \
                      come from another address, so {name} will not see the visitors' addresses. \
                      Run both on one host, and {}.",
-                    plan.fix_wording().direct_setting()
+                    plan.fix_wording().how_to_enable_direct_calls()
                 ));
             }
         }
@@ -123,7 +123,7 @@ fn clustering_note(plan: &Plan<'_>) -> Option<String> {
                 && project
                     .host_names(callee)
                     .iter()
-                    .any(|host| names_as_peer(service, host))
+                    .any(|host| lists_host_as_cluster_peer(service, host))
             {
                 members.extend([name.as_str(), callee]);
             }
@@ -144,7 +144,7 @@ fn clustering_note(plan: &Plan<'_>) -> Option<String> {
 
 /// Whether a service names `host` in a clustering setting. Other mentions do not count, because a
 /// worker often refers to the server whose image it shares without being its peer.
-fn names_as_peer(service: &ComposeService, host: &str) -> bool {
+fn lists_host_as_cluster_peer(service: &ComposeService, host: &str) -> bool {
     let variables = service
         .environment
         .iter()

@@ -79,7 +79,7 @@ impl<'a> Plan<'a> {
         };
         let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
         let records = self
-            .other_instances(name)
+            .remote_instances_with_removed(name)
             .filter(|record| has_data(record) && !is_deleted(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),

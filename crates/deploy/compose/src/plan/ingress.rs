@@ -19,7 +19,7 @@ impl Plan<'_> {
 
     /// Whether the label `SidecarIngress` would give a service an ingress on this host.
     pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
-        self.publishes_for_cluster(name) && self.ingress_blocker(name).is_none()
+        self.publishes_ports_on_member(name) && self.ingress_blocker(name).is_none()
     }
 
     /// Whether this host has an ingress container for the service, even one that is no longer
@@ -37,7 +37,7 @@ impl Plan<'_> {
     /// Whether a service runs here and publishes ports, and this host is not a guest. In any other
     /// case `SidecarIngress` is ignored rather than rejected, because laptops use the same Compose
     /// file, and a shared YAML anchor may put the label on services without ports.
-    pub(crate) fn publishes_for_cluster(&self, name: &str) -> bool {
+    pub(crate) fn publishes_ports_on_member(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
         !self.cluster.is_guest
             && self.local.contains(name)

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    project::targets::{by_name_target, split_link, target_alias},
+    project::targets::{hostname_link_target, split_link, target_alias},
 };
 
 /// What a hostname resolves to for one caller.
@@ -32,24 +32,24 @@ pub(crate) fn name_resolutions<'a>(
 ) -> BTreeMap<&'a str, NameResolution<'a>> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let is_shared = |network: &str| service.networks.contains_key(network);
-    let mut meanings = BTreeMap::<&str, NameResolution<'_>>::new();
+    let mut resolutions = BTreeMap::<&str, NameResolution<'_>>::new();
     for (callee, other) in &project.services {
         if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
             for name in project.dns_names_in(callee, is_shared) {
-                meanings.entry(name).or_default().services.insert(callee);
+                resolutions.entry(name).or_default().services.insert(callee);
             }
         }
     }
     let mut callees = BTreeSet::from_iter(project.callees(caller));
     callees.retain(|callee| !plan.is_called_directly(callee));
-    for (name, NameResolution { services, target }) in &mut meanings {
+    for (name, NameResolution { services, target }) in &mut resolutions {
         *target = match services.first() {
             _ if !services.is_subset(&callees) => None,
             _ if services
                 .iter()
                 .all(|callee| has_by_name_aliases(plan, callee)) =>
             {
-                Some(by_name_target(name))
+                Some(hostname_link_target(name))
             }
             Some(only) if services.len() == 1 => Some((*only).to_owned()),
             _ => None,
@@ -58,13 +58,13 @@ pub(crate) fn name_resolutions<'a>(
     for (callee, name) in service.links.iter().map(|link| split_link(link)) {
         if callees.contains(callee) {
             let (services, target) = ([callee].into(), Some(callee.to_owned()));
-            meanings.insert(name, NameResolution { services, target });
+            resolutions.insert(name, NameResolution { services, target });
         }
     }
     for (_, name) in service.external_links.iter().map(|link| split_link(link)) {
-        meanings.remove(name);
+        resolutions.remove(name);
     }
-    meanings
+    resolutions
 }
 
 /// The `external_links` of a local service or tool.
@@ -77,9 +77,9 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
             .map(|(name, target)| link(name, target))
             .collect();
     }
-    let meanings = name_resolutions(plan, caller).into_iter();
-    meanings
-        .filter_map(|(name, meaning)| Some(link(name, &meaning.target?)))
+    let resolutions = name_resolutions(plan, caller).into_iter();
+    resolutions
+        .filter_map(|(name, resolution)| Some(link(name, &resolution.target?)))
         .collect()
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
         aliases.extend(
             names
                 .into_iter()
-                .map(|name| target_alias(&by_name_target(name))),
+                .map(|name| target_alias(&hostname_link_target(name))),
         );
     }
     aliases
@@ -110,7 +110,7 @@ pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns the stand-in through which linked callers reach a service, by its name in the override
 /// file.
-pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
+pub(crate) fn link_target_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.adjacent_stand_ins.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),
         false => links_to_replacing_stand_in(plan, name).then(|| name.to_owned()),
@@ -124,5 +124,5 @@ fn has_by_name_aliases(plan: &Plan<'_>, name: &str) -> bool {
         true => plan.retained_container(&plan.adjacent_stand_in_name(name)),
         false => plan.retained_container(name),
     };
-    container.is_none_or(|container| container.targets.contains(&by_name_target(name)))
+    container.is_none_or(|container| container.targets.contains(&hostname_link_target(name)))
 }

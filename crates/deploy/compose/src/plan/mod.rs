@@ -100,13 +100,13 @@ pub struct Plan<'a> {
     /// connect to them.
     pub(crate) adjacent_stand_ins: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
-    pub recreated: BTreeMap<&'a str, Option<Drawback>>,
+    pub recreated: BTreeMap<&'a str, Option<StaleSettingsIssue>>,
     /// Compose's config hash of each service, computed on the assumption that every existing
     /// container keeps its links and inferred settings.
     pub(crate) hashes: BTreeMap<String, String>,
     /// The problems that remain because a service's container keeps its outdated settings, each
     /// with the service's name.
-    pub drawbacks: Vec<(&'a str, Drawback)>,
+    pub stale_settings_issues: Vec<(&'a str, StaleSettingsIssue)>,
     pub placement: Placement,
     /// The previous placement; empty on the first run.
     pub previous: Placement,
@@ -118,7 +118,7 @@ pub struct Plan<'a> {
 
 /// A problem that a container has if it keeps its current settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Drawback {
+pub enum StaleSettingsIssue {
     /// This hostname resolves to the wrong service, or not at all.
     WrongLink(String),
     /// This callee gets a new IP address, and any other service may take its old one.
@@ -127,7 +127,7 @@ pub enum Drawback {
     NoLink(String),
     /// The container calls this service through a stand-in, although the service has the label
     /// `SidecarDirect`.
-    Detour(String),
+    NeedlessStandIn(String),
     /// Another service refers to this port of the container, but the cluster does not know the
     /// port.
     UnknownPort(String),
@@ -169,7 +169,7 @@ impl<'a> Plan<'a> {
             arriving: names().filter(is_arriving).collect(),
             local: match cluster.is_guest {
                 true => chosen.collect(),
-                false => with_jobs(project, chosen.collect()),
+                false => include_required_jobs(project, chosen.collect()),
             },
             containers,
             removed_containers: previous.removed_containers(containers),
@@ -179,7 +179,7 @@ impl<'a> Plan<'a> {
             adjacent_stand_ins: BTreeSet::new(),
             recreated: BTreeMap::new(),
             hashes: BTreeMap::new(),
-            drawbacks: Vec::new(),
+            stale_settings_issues: Vec::new(),
             stage,
             unfinished_copies: Vec::new(),
             placement: Placement {
@@ -298,13 +298,13 @@ impl<'a> Plan<'a> {
 
     /// Whether a service is a job that runs on this host and must acquire its cluster-wide lock
     /// first.
-    pub fn is_locked_job(&self, name: &str) -> bool {
+    pub fn is_job_needing_lock(&self, name: &str) -> bool {
         self.cluster.has_locks && self.runs_here(name) && self.project.is_job(name)
     }
 
     /// Returns the name of a job's lock container in the override file. That container waits until
     /// this host holds the job's lock.
-    pub fn lock_name(&self, job: &str) -> String {
+    pub fn lock_service_name(&self, job: &str) -> String {
         self.helper_service_name(job, "lock")
     }
 
@@ -353,14 +353,14 @@ impl<'a> Plan<'a> {
                 && service.replicas() > 0
                 && !self.runs_here(name)
                 && !self.runs_elsewhere(name)
-                && !self.may_have_finished(name)
+                && !self.may_have_finished_elsewhere(name)
         };
         names.map(String::as_str).filter(is_unplaced).collect()
     }
 
     /// Whether the service is placed on another host and may have exited there, leaving no
     /// instance.
-    fn may_have_finished(&self, name: &str) -> bool {
+    fn may_have_finished_elsewhere(&self, name: &str) -> bool {
         let others = self.cluster.other_inventories();
         self.project.may_exit(name)
             && others
@@ -369,7 +369,10 @@ impl<'a> Plan<'a> {
     }
 
     /// Instances of a service on other hosts, including dead hosts and removed instances.
-    fn other_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    fn remote_instances_with_removed(
+        &self,
+        name: &str,
+    ) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let host = &self.cluster.hostname;
         let all = self.cluster.instances_of(self.project.qualified_name(name));
         all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
@@ -377,7 +380,7 @@ impl<'a> Plan<'a> {
 
     /// Instances of a service on other hosts, excluding removed ones.
     pub fn remote_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
-        self.other_instances(name)
+        self.remote_instances_with_removed(name)
             .filter(|instance| !instance.is_removed())
     }
 
@@ -393,7 +396,7 @@ impl<'a> Plan<'a> {
     /// Decides the stand-in for a remote service. Returns `None` if nothing on this host needs one.
     fn plan_stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
         let (project, service) = (self.project, &self.project.services[name]);
-        let is_awaited = self
+        let is_dependency = self
             .callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
         // A host that runs no service gets stand-ins for all services. The exception is a host
@@ -402,7 +405,8 @@ impl<'a> Plan<'a> {
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =
             serves_all || service.has_proxy_settings() || project.has_external_network(service);
-        if project.is_job(name) || !(is_awaited || has_foreign_callers || self.has_caller(name)) {
+        if project.is_job(name) || !(is_dependency || has_foreign_callers || self.has_caller(name))
+        {
             return None;
         }
         let is_running = self.runs_elsewhere(name);
@@ -415,7 +419,7 @@ impl<'a> Plan<'a> {
         let previous = self.previous.stand_ins.get(name);
         let mut stand_in = previous.cloned().unwrap_or_else(new);
         stand_in.data_host = self.data_host(name).map(str::to_owned);
-        stand_in.has_check |= is_awaited && (is_running || !service.has_no_replicas());
+        stand_in.has_check |= is_dependency && (is_running || !service.has_no_replicas());
         stand_in.is_active = self.is_active(name);
         if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
             let ports = self.remote_instances(name).flat_map(Instance::named_ports);
@@ -459,7 +463,7 @@ pub(crate) fn mount_records(
 }
 
 /// Returns these services, and the jobs that they wait for.
-fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
+fn include_required_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     while let Some(name) = open.pop() {
         if let Some(service) = project.services.get(name)

@@ -15,7 +15,7 @@ use crate::{
 
 /// Prefix of the comment line in the override file that holds the placement. Future versions must
 /// still be able to read this format.
-const PLACEMENT_LINE_PREFIX: &str = "# sidecar-compose-1: ";
+const PLACEMENT_COMMENT_PREFIX: &str = "# sidecar-compose-1: ";
 
 /// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
 /// container whose settings change.
@@ -123,7 +123,7 @@ impl Placement {
     pub fn from_override_file(text: &str) -> Option<Self> {
         let placement = text
             .lines()
-            .find_map(|line| line.strip_prefix(PLACEMENT_LINE_PREFIX))?;
+            .find_map(|line| line.strip_prefix(PLACEMENT_COMMENT_PREFIX))?;
         sys::json::decode(placement).ok()
     }
 
@@ -182,18 +182,19 @@ impl Placement {
             .collect()
     }
 
-    pub(crate) fn is_from_0_4_0(&self) -> bool {
+    pub(crate) fn is_from_version_0_4_0(&self) -> bool {
         !self.project.is_empty() && self.profiles.is_none()
     }
 
     /// Records that the user has overridden a check.
     pub fn override_check(&mut self, check: CheckId) {
-        self.overridden_sentences.extend(check.legacy_sentence());
+        self.overridden_sentences
+            .extend(check.legacy_override_text());
         self.overridden.insert(check);
     }
 
     pub fn has_overridden(&self, check: &CheckId) -> bool {
-        let sentence = check.legacy_sentence();
+        let sentence = check.legacy_override_text();
         self.overridden.contains(check)
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
@@ -225,7 +226,7 @@ impl Placement {
         };
         format!(
             "{OVERRIDE_HEADER} for this host. Do not edit or commit it.\n\
-             # Run the command again after each change of the project.\n{PLACEMENT_LINE_PREFIX}{}\n{name}",
+             # Run the command again after each change of the project.\n{PLACEMENT_COMMENT_PREFIX}{}\n{name}",
             sys::json::encode_text(self)
         )
     }

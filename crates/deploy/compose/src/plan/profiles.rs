@@ -34,7 +34,7 @@ impl<'a> Plan<'a> {
 
     /// Sorts the one-off commands into local tools and those that need another host.
     pub(crate) fn classify_one_off_services(&mut self) {
-        let commands = self.one_off_services();
+        let commands = self.one_off_command_services();
         self.tools.clone_from(&commands);
         while let Some((name, needed)) = self
             .tools
@@ -49,7 +49,7 @@ impl<'a> Plan<'a> {
     /// Returns the text that completes the message "use a host that runs …": the name of a service
     /// and, if known, one of its hosts. The message is shown for a service that has no container on
     /// this host.
-    pub fn host_hint(&self, name: &str) -> String {
+    pub fn suggested_host_text(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
         // Jobs are not in the catalog, so look for the services that depend on them.
@@ -92,13 +92,13 @@ impl<'a> Plan<'a> {
 
     /// Returns the one-off commands, such as backups: inactive services without ports, on which
     /// only other one-off commands depend.
-    fn one_off_services(&self) -> BTreeSet<&'a str> {
+    fn one_off_command_services(&self) -> BTreeSet<&'a str> {
         let project = self.project;
         let mut commands = BTreeSet::from_iter(project.service_names());
         commands.retain(|name| {
             let is_server = || {
-                project.services[*name].runs_forever()
-                    && (project.is_called(name) || self.has_unshared_volume(name))
+                project.services[*name].always_restarts()
+                    && (project.has_ports_or_dependents(name) || self.has_unshared_volume(name))
             };
             !self.local.contains(name)
                 && !self.is_in_use(name)

@@ -14,8 +14,8 @@ use discovery::{
         compose::SERVICE_LABEL,
         placement::CONFIG_FILES_LABEL,
         project::{
-            DATA_LABEL, DATA_LABEL_COPY_VALUE, DIRECT_LABEL, SERVICE_NAME_LABEL, SERVICES_LABEL,
-            STAND_IN_LABEL,
+            CALLED_DIRECTLY_LABEL, DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL,
+            SERVICES_LABEL, STAND_IN_LABEL,
         },
     },
     parse_bool,
@@ -31,7 +31,7 @@ use crate::project::{
 
 /// Maximum time between a container's creation and its first start by Compose. A later start time
 /// reveals a manual restart or a reboot, which Docker's restart count omits.
-const FIRST_START_DELAY_MAX: Duration = Duration::from_secs(20);
+const CREATE_TO_START_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
@@ -136,7 +136,7 @@ impl LocalContainer {
             is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
             has_started_once: container.restart_count == 0
                 && parse_docker_time(&state.started_at)
-                    .is_some_and(|at| at.since(created) < FIRST_START_DELAY_MAX),
+                    .is_some_and(|at| at.since(created) < CREATE_TO_START_DELAY_MAX),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,
@@ -205,7 +205,7 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
-            is_direct: parse_bool(label(DIRECT_LABEL)) == Some(true),
+            is_direct: parse_bool(label(CALLED_DIRECTLY_LABEL)) == Some(true),
             stop_timeout: config
                 .stop_timeout
                 .and_then(|seconds| seconds.try_into().ok())
@@ -228,7 +228,7 @@ impl LocalContainer {
     }
 
     /// Whether the container has a fixed host port or a static IP address.
-    pub(crate) fn has_fixed_endpoint(&self) -> bool {
+    pub(crate) fn has_fixed_port_or_address(&self) -> bool {
         !self.host_ports.is_empty() || !self.fixed_addresses.is_empty()
     }
 

@@ -89,11 +89,11 @@ pub(crate) fn scan_host_path(
 
 /// Whether a source is a path of the host that is missing or holds no data.
 pub fn is_empty_bind(source: &MountSource) -> bool {
-    matches!(source, MountSource::Path(path) if !scan_host_path(path, None).0.is_filled())
+    matches!(source, MountSource::Path(path) if !scan_host_path(path, None).0.has_files())
 }
 
 /// Whether a directory has a name such as `log`, `logs` or `nginx-logs`.
-pub fn is_named_for_logs(path: &Path) -> bool {
+pub fn has_log_directory_name(path: &Path) -> bool {
     let name = path
         .file_name()
         .unwrap_or_default()
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     fn path_has_data(path: &Path) -> bool {
-        scan_host_path(path, None).0.is_filled()
+        scan_host_path(path, None).0.has_files()
     }
 
     #[test]
@@ -207,7 +207,8 @@ mod tests {
             .set_modified(std::time::UNIX_EPOCH)
             .unwrap();
         let look = || {
-            let (contents, written) = scan_host_path(&root, Some(Timestamp::EPOCH.next()));
+            let (contents, written) =
+                scan_host_path(&root, Some(Timestamp::EPOCH.next_nanosecond()));
             (contents.files, written)
         };
         assert_eq!(look(), (FileState::Unwritten, None));
@@ -225,7 +226,7 @@ mod tests {
     fn log_directory_has_a_telling_name_and_no_binary_files() {
         let names = ["/app/log", "/app/Logs/", "/nginx-logs", "/blog", "/logs/db"];
         assert_eq!(
-            names.map(|name| is_named_for_logs(name.as_ref())),
+            names.map(|name| has_log_directory_name(name.as_ref())),
             [true, true, true, false, false]
         );
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{ComposeService, MountRole, ServiceMount, contents::is_named_for_logs};
+use super::{ComposeService, MountRole, ServiceMount, contents::has_log_directory_name};
 
 /// The files that describe the host itself.
 const HOST_IDENTITY_FILES: [&str; 11] = [
@@ -26,7 +26,7 @@ const STANDARD_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
 /// Trees that belong to the operating system or to Docker.
-const SYSTEM_TREES: [&str; 8] = [
+const SYSTEM_DIRECTORY_TREES: [&str; 8] = [
     "/boot",
     "/usr/bin",
     "/usr/lib",
@@ -61,7 +61,7 @@ impl ComposeService {
             .any(|own| ["/", "/proc", "/sys"].contains(&&*own.source));
         match mount.role {
             MountRole::Logs => true,
-            _ if is_named_for_logs(path) => true,
+            _ if has_log_directory_name(path) => true,
             _ if !mount.is_bind() || path.starts_with(project_directory) => false,
             MountRole::System if !path.starts_with("/etc") => true,
             _ => {
@@ -70,7 +70,9 @@ impl ComposeService {
                     || STANDARD_DIRECTORIES
                         .iter()
                         .any(|directory| path == Path::new(directory))
-                    || SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
+                    || SYSTEM_DIRECTORY_TREES
+                        .iter()
+                        .any(|tree| path.starts_with(tree))
             }
         }
     }

@@ -20,7 +20,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{DATA_LABEL, DIRECT_LABEL, NAMED_PORTS_MAX},
+    docker::project::{CALLED_DIRECTLY_LABEL, DATA_LABEL, NAMED_PORTS_MAX},
     parse_bool,
 };
 use docker::RestartPolicy;
@@ -156,7 +156,7 @@ impl Project {
             "{}/{name}",
             self.services
                 .get(name)
-                .and_then(ComposeService::project_override)
+                .and_then(ComposeService::project_name_override)
                 .unwrap_or(&self.name)
         )
     }
@@ -202,13 +202,13 @@ impl Project {
     pub(crate) fn dns_names_in<'a>(
         &'a self,
         name: &'a str,
-        is_meant: impl Fn(&str) -> bool,
+        is_selected: impl Fn(&str) -> bool,
     ) -> BTreeSet<&'a str> {
         let service = &self.services[name];
         let networks = service
             .networks
             .iter()
-            .filter(|(network, _)| is_meant(network));
+            .filter(|(network, _)| is_selected(network));
         let mut names =
             BTreeSet::from_iter(networks.flat_map(|(_, attachment)| attachment.aliases()));
         names.insert(name);
@@ -219,7 +219,10 @@ impl Project {
 
     /// Returns the other services that have the same `container_name` as this one. Such services
     /// are in profiles that are never enabled together.
-    pub(crate) fn name_conflicts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn container_name_conflicts<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a str> {
         let own = &self.services[name].container_name;
         let others = self.services.iter().filter(move |(other, service)| {
             *other != name && own.is_some() && service.container_name == *own
@@ -246,11 +249,11 @@ impl Project {
             {
                 numbers.extend(value.parse::<u16>());
             }
-            numbers.extend(numbers_after("upstreams ", value));
+            numbers.extend(ports_after_prefix("upstreams ", value));
         }
         for host in self.host_names(name) {
             let others = self.services.iter().filter(|(other, _)| *other != name);
-            numbers.extend(others.flat_map(|(_, other)| other.ports_of_host(host)));
+            numbers.extend(others.flat_map(|(_, other)| other.ports_used_with_hostname(host)));
         }
         let declared = service.declared_ports();
         numbers.retain(|number| *number != 0 && declared.iter().all(|(_, other)| other != number));
@@ -269,7 +272,9 @@ impl Project {
     /// Whether a service shares its image with another service but overrides the command, and
     /// nothing calls it. That is typical of a worker.
     fn runs_other_command_in_shared_image(&self, name: &str) -> bool {
-        self.shares_image(name) && !self.services[name].command.is_null() && !self.is_called(name)
+        self.shares_image(name)
+            && !self.services[name].command.is_null()
+            && !self.has_ports_or_dependents(name)
     }
 
     /// Whether a service may be a worker that merely inherited `EXPOSE` from a server's image: it
@@ -281,7 +286,7 @@ impl Project {
         };
         let mut others = self.services.keys().filter(|other| *other != name);
         (self.shares_image(name) || !service.entrypoint.is_null())
-            && !self.is_called(name)
+            && !self.has_ports_or_dependents(name)
             && !others.any(|other| self.refers_to(other, name))
     }
 
@@ -300,18 +305,18 @@ impl Project {
     }
 
     /// Whether a service has a port in the Compose file, or another service depends on it.
-    pub fn is_called(&self, name: &str) -> bool {
+    pub fn has_ports_or_dependents(&self, name: &str) -> bool {
         let mut others = self.services.values();
         others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
     }
 
     /// Whether a service joins the namespaces or volumes of another.
     pub fn joins_namespaces_of(&self, user: &str, owner: &str) -> bool {
-        self.joining_keys(user, owner).next().is_some()
+        self.namespace_sharing_keys(user, owner).next().is_some()
     }
 
     /// The Compose keys, such as `network_mode`, through which `user` joins `owner`.
-    fn joining_keys<'a>(
+    fn namespace_sharing_keys<'a>(
         &'a self,
         user: &str,
         owner: &'a str,
@@ -358,7 +363,10 @@ impl Project {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
         for (user, owner) in [(name, other_name), (other_name, name)] {
-            things.extend(self.joining_keys(user, owner).map(|key| format!("`{key}`")));
+            things.extend(
+                self.namespace_sharing_keys(user, owner)
+                    .map(|key| format!("`{key}`")),
+            );
         }
         let may_differ = service.data_label() == Some(false) && other.data_label() == Some(false);
         for mount in service.volumes.iter().filter(|_| !may_differ) {
@@ -419,7 +427,7 @@ impl Project {
     pub fn may_exit(&self, name: &str) -> bool {
         self.services
             .get(name)
-            .is_some_and(|service| !service.runs_forever() && self.ports(name).is_empty())
+            .is_some_and(|service| !service.always_restarts() && self.ports(name).is_empty())
     }
 
     /// Whether any service mounts this volume or host path.
@@ -429,14 +437,14 @@ impl Project {
     }
 
     /// Whether a network is private to this project and this host: a bridge that is not `external`.
-    pub fn is_own_network(&self, name: &str) -> bool {
+    pub fn is_private_network(&self, name: &str) -> bool {
         let network = self.networks.get(name);
         network.is_none_or(|network| !network.external && network.is_bridge())
     }
 
     pub(crate) fn has_external_network(&self, service: &ComposeService) -> bool {
         let mut networks = service.networks.keys();
-        networks.any(|network| !self.is_own_network(network))
+        networks.any(|network| !self.is_private_network(network))
     }
 
     /// The fixed addresses of all services in a network, wherever they run.
@@ -483,7 +491,7 @@ impl ComposeService {
     }
 
     /// The value of the label `SidecarProject`, which overrides the project name.
-    pub fn project_override(&self) -> Option<&str> {
+    pub fn project_name_override(&self) -> Option<&str> {
         self.label("SidecarProject").filter(|name| !name.is_empty())
     }
 
@@ -501,7 +509,7 @@ impl ComposeService {
     }
 
     pub(crate) fn is_direct(&self) -> bool {
-        self.label(DIRECT_LABEL).and_then(parse_bool) == Some(true)
+        self.label(CALLED_DIRECTLY_LABEL).and_then(parse_bool) == Some(true)
     }
 
     pub(crate) fn has_health_check(&self) -> bool {
@@ -510,7 +518,7 @@ impl ComposeService {
 
     /// Whether Docker restarts the service even after a successful exit, so that it is not a
     /// one-off command.
-    pub(crate) fn runs_forever(&self) -> bool {
+    pub(crate) fn always_restarts(&self) -> bool {
         ["always", "unless-stopped"].contains(&&*self.restart)
     }
 
@@ -567,18 +575,18 @@ impl ComposeService {
 
     /// Whether the service has a data mount at this container path.
     pub(crate) fn has_data_mount_at(&self, path: &str) -> bool {
-        self.data_mounts().any(|mount| mount.is_at(path))
+        self.data_mounts().any(|mount| mount.has_target(path))
     }
 
     /// Returns the service's data mount that has this source, whatever its path in the container.
-    pub(crate) fn mount_of(&self, source: &MountSource) -> Option<&ServiceMount> {
+    pub(crate) fn data_mount_with_source(&self, source: &MountSource) -> Option<&ServiceMount> {
         self.data_mounts()
             .find(|mount| mount.real_source.as_ref() == Some(source))
     }
 
     /// Returns this service's first data mount that lies inside a directory which `other` mounts as
     /// source code.
-    pub fn data_in_source_of(&self, other: &Self) -> Option<&ServiceMount> {
+    pub fn data_mount_in_source_tree_of(&self, other: &Self) -> Option<&ServiceMount> {
         self.volumes.iter().find(|inner| {
             let mut outer = other.volumes.iter();
             !inner.is_source && outer.any(|outer| outer.is_source && outer.contains(inner))
@@ -659,10 +667,10 @@ impl ComposeService {
     }
 
     /// The ports that the service's variables and command use together with this hostname.
-    fn ports_of_host(&self, host: &str) -> Vec<u16> {
+    fn ports_used_with_hostname(&self, host: &str) -> Vec<u16> {
         let mut ports = Vec::new();
         for text in self.config_strings() {
-            ports.extend(numbers_after(&format!("{host}:"), text));
+            ports.extend(ports_after_prefix(&format!("{host}:"), text));
             if format!("{text}/").contains(&format!("http://{host}/")) {
                 ports.push(80);
             }
@@ -715,7 +723,7 @@ fn parse_port_range(text: &str) -> Option<Vec<PortKey>> {
 
 /// Returns the numbers that directly follow `prefix` in `text`, such as 5432 in `db:5432`. The
 /// number in `db:1234@…` is a password, and is skipped.
-fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
+fn ports_after_prefix<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
     text.match_indices(prefix).filter_map(move |(at, _)| {
         let is_inside_word = text[..at].ends_with(is_hostname_char);
         let mut rest =

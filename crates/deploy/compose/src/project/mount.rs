@@ -106,13 +106,13 @@ impl ServiceMount {
     }
 
     /// Whether the mount's target is this container path.
-    pub(crate) fn is_at(&self, path: &str) -> bool {
+    pub(crate) fn has_target(&self, path: &str) -> bool {
         Path::new(&self.target) == Path::new(path)
     }
 
     /// Whether `source` could be the source of this same mount under another project name or
     /// directory, judging by its name.
-    pub(crate) fn is_named_like(&self, source: &MountSource) -> bool {
+    pub(crate) fn has_similar_source_name(&self, source: &MountSource) -> bool {
         match source {
             MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),
             MountSource::Anonymous(_) => self.is_anonymous(),
@@ -121,7 +121,7 @@ impl ServiceMount {
     }
 
     /// Whether this mount reaches `source` through a symlink.
-    pub(crate) fn is_link_to(&self, source: &MountSource) -> bool {
+    pub(crate) fn is_symlink_to(&self, source: &MountSource) -> bool {
         self.real_source.as_ref() == Some(source)
             && matches!(source, MountSource::Path(path) if path != Path::new(&self.source))
     }

@@ -104,7 +104,7 @@ impl NetworkAttachment {
     }
 
     /// Whether there is a static address of the same IP family as `address`.
-    pub(crate) fn has_fixed_address_like(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_fixed_address_in_family(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(_) => self.ipv4_address.is_some(),
             IpAddr::V6(_) => self.ipv6_address.is_some(),

@@ -22,7 +22,7 @@ impl Project {
                 }
             }
         }
-        let mounts = self.mounts_in(directory);
+        let mounts = self.mounts_in_project_directory(directory);
         let contents = self.services.iter().map(|(name, service)| {
             // Compose copies these secrets and configs into a new container, but does not detect
             // changes to them.
@@ -51,7 +51,7 @@ impl Project {
     }
 
     /// The paths in the project directory that are mounted into containers.
-    pub fn mounts_in(
+    pub fn mounts_in_project_directory(
         &self,
         ProjectDirectory { root, record }: &ProjectDirectory,
     ) -> Vec<ProjectMount> {

@@ -36,7 +36,7 @@ impl ComposeService {
     }
 
     /// Whether the server may have data in memory while its volume is still empty.
-    pub(crate) fn saves_on_exit(&self, name: &str) -> bool {
+    pub(crate) fn may_save_data_on_exit(&self, name: &str) -> bool {
         let args = Vec::from_iter(
             self.command
                 .as_array()

@@ -76,7 +76,7 @@ pub struct MountScan {
 
 /// Adds a mount record, or marks a matching former record as current again.
 pub(crate) fn upsert_record(records: &mut Vec<MountRecord>, record: &MountRecord) {
-    match records.iter_mut().find(|known| known.is_same(record)) {
+    match records.iter_mut().find(|known| known.is_same_mount(record)) {
         Some(known) => known.is_former = false,
         None => records.push(record.clone()),
     }
@@ -93,7 +93,7 @@ impl MountScan {
 }
 
 impl MountContents {
-    pub(crate) fn is_filled(self) -> bool {
+    pub(crate) fn has_files(self) -> bool {
         self.files > FileState::None
     }
 }
@@ -113,7 +113,7 @@ impl MountRecord {
         Path::new(path).starts_with(&self.path)
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_mount(&self, other: &Self) -> bool {
         (&self.service, &self.path, &self.source) == (&other.service, &other.path, &other.source)
     }
 }

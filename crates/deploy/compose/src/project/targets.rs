@@ -27,7 +27,7 @@ fn alias_suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }
 
-pub(crate) fn by_name_target(name: &str) -> String {
+pub(crate) fn hostname_link_target(name: &str) -> String {
     format!("{name}.by-name")
 }
 

@@ -44,7 +44,7 @@ impl FixWording {
     }
 
     /// How to run a service on a host.
-    pub fn how_to_add(self, service: &str, host: &str) -> String {
+    pub fn how_to_add_service(self, service: &str, host: &str) -> String {
         self.for_deploy_or_up(
             format!("add {service} to the arguments of this command on {host}"),
             format!("list {service} under {host} in sidecar.yaml"),
@@ -52,7 +52,7 @@ impl FixWording {
     }
 
     /// How to stop running a service on the host that reports the problem.
-    pub fn how_to_remove(self, service: &str, host: &str) -> String {
+    pub fn how_to_remove_service(self, service: &str, host: &str) -> String {
         self.for_deploy_or_up(
             format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
@@ -118,7 +118,7 @@ impl FixWording {
     }
 
     /// Returns the advice to let containers call some services directly, without a stand-in.
-    pub fn direct_setting(self) -> &'static str {
+    pub fn how_to_enable_direct_calls(self) -> &'static str {
         self.for_deploy_or_up(
             "give each the label SidecarDirect=true",
             "set `direct: true` for each under `services` in sidecar.yaml",

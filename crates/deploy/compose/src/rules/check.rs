@@ -9,7 +9,7 @@ use crate::options::DeployOptions;
 
 /// Maximum number of hosts or services in the sentence by which version 0.4.0 identifies an
 /// overridden check.
-const LEGACY_NAMES_MAX: usize = 8;
+const LEGACY_SENTENCE_NAMES_MAX: usize = 8;
 
 /// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which
 /// version 0.6.0 ignores.
@@ -120,7 +120,7 @@ impl FailedCheck {
     /// removed, because the fix would make it read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.may_override(options) {
-            true => self.problem.into_warning().fix("").run(""),
+            true => self.problem.into_warning().fix("").with_command(""),
             false => self.problem,
         }
     }
@@ -141,9 +141,9 @@ impl CheckId {
 
     /// The sentence that identifies the check in version 0.4.0, or `None` if that version lacks the
     /// check. Never reword these.
-    pub fn legacy_sentence(&self) -> Option<String> {
-        let list = |names: &[String]| format_list_up_to(names, LEGACY_NAMES_MAX);
-        let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_NAMES_MAX);
+    pub fn legacy_override_text(&self) -> Option<String> {
+        let list = |names: &[String]| format_list_up_to(names, LEGACY_SENTENCE_NAMES_MAX);
+        let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_SENTENCE_NAMES_MAX);
         Some(match (self.code, &self.subjects[..]) {
             (CheckCode::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
             (CheckCode::AgentNotReady, []) => {

@@ -45,7 +45,7 @@ pub struct HostDataFacts<'a> {
 
 /// Whether the data of a service follows it to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyMode {
+pub enum DataCopyMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
@@ -79,7 +79,7 @@ pub enum PlacementConflict {
 pub fn decide_data_placement(
     service: &str,
     hosts: &[HostDataFacts<'_>],
-    copying: CopyMode,
+    copying: DataCopyMode,
     advice: FixWording,
 ) -> DataDecision {
     let positions = |test: fn(&HostDataFacts<'_>) -> bool| {
@@ -98,9 +98,9 @@ pub fn decide_data_placement(
         ..DataDecision::default()
     };
     match (&holders[..], &targets[..]) {
-        _ if copying == CopyMode::Planned => DataDecision::default(),
+        _ if copying == DataCopyMode::Planned => DataDecision::default(),
         ([], &[target]) => {
-            let unreached = check_home_in_run(service, hosts, &hosts[target], advice);
+            let unreached = check_data_host_is_included(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
         _ if hosts.iter().all(|host| host.data == DataState::None) => report(risks),
@@ -108,7 +108,7 @@ pub fn decide_data_placement(
         (&[from], &[to]) => DataDecision {
             failed_checks: Vec::new(),
             change_of_home: Some((from, to)),
-            conflict: (copying == CopyMode::No)
+            conflict: (copying == DataCopyMode::No)
                 .then_some(PlacementConflict::OtherHost { from, to }),
         },
         // Several copies are fine if the target has one and no host reports an error. That is the
@@ -153,7 +153,7 @@ pub fn image_data_path_error(
 
 /// Fails if the host that holds the service's data is not part of this run. The target host cannot
 /// detect that itself if it has not joined the cluster yet.
-fn check_home_in_run(
+fn check_data_host_is_included(
     name: &str,
     hosts: &[HostDataFacts<'_>],
     target: &HostDataFacts<'_>,

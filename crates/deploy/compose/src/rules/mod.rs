@@ -11,6 +11,6 @@ pub mod verification;
 pub use self::{
     advice::FixWording,
     check::{CheckCode, CheckId, FailedCheck},
-    data::{CopyMode, DataState, HostDataFacts},
-    order::{Action, CallOrdering, DependencyGraph, PendingWork},
+    data::{DataCopyMode, DataState, HostDataFacts},
+    order::{Action, DependencyGraph, PendingWork, UndeclaredCallOrdering},
 };

@@ -29,7 +29,7 @@ pub struct PendingWork<'a> {
 
 /// How much a call that is not declared in `depends_on` affects the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallOrdering {
+pub enum UndeclaredCallOrdering {
     /// Undeclared calls only break ties. `sidecar deploy` uses this mode.
     Advisory,
     /// A callee gets the new version on all hosts before its caller gets it on any. `sidecar up`
@@ -45,10 +45,10 @@ pub struct DependencyGraph<'a> {
     /// Direct and transitive `depends_on` edges.
     requires: Edges<'a>,
     /// Edges from a caller to the services that its settings mention.
-    names: Edges<'a>,
+    mentions: Edges<'a>,
     /// The transitive closure of `requires` and `names` together.
     uses: Edges<'a>,
-    calls: CallOrdering,
+    calls: UndeclaredCallOrdering,
 }
 
 /// Returns all nodes that are reachable from `start` through at least one edge.
@@ -56,9 +56,9 @@ pub fn reachable_from<'a, I: IntoIterator<Item = &'a str>>(
     start: &'a str,
     edges: impl Fn(&'a str) -> I,
 ) -> BTreeSet<&'a str> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![start]);
-    while let Some(node) = open.pop() {
-        open.extend(edges(node).into_iter().filter(|next| found.insert(*next)));
+    let (mut found, mut pending) = (BTreeSet::new(), vec![start]);
+    while let Some(node) = pending.pop() {
+        pending.extend(edges(node).into_iter().filter(|next| found.insert(*next)));
     }
     found
 }
@@ -78,20 +78,20 @@ impl<'a> DependencyGraph<'a> {
     pub fn new(
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
-        names: impl Fn(&str, &str) -> bool,
-        calls: CallOrdering,
+        mentions: impl Fn(&str, &str) -> bool,
+        calls: UndeclaredCallOrdering,
     ) -> Self {
         let all = || services.iter().copied();
         let direct = |test: &dyn Fn(&str, &str) -> bool| {
             Edges::from_iter(all().map(|from| (from, all().filter(|to| test(from, to)).collect())))
         };
-        let (depends_on, names) = (direct(&depends_on), direct(&names));
+        let (depends_on, mentions) = (direct(&depends_on), direct(&mentions));
         let required = |from| reachable_from(from, |node| depends_on[node].clone());
-        let used = |from| reachable_from(from, |node| &depends_on[node] | &names[node]);
+        let used = |from| reachable_from(from, |node| &depends_on[node] | &mentions[node]);
         Self {
             requires: all().map(|from| (from, required(from))).collect(),
             uses: all().map(|from| (from, used(from))).collect(),
-            names,
+            mentions,
             calls,
         }
     }
@@ -101,7 +101,7 @@ impl<'a> DependencyGraph<'a> {
     }
 
     pub fn calls(&self, caller: &str, callee: &str) -> bool {
-        self.requires(caller, callee) || has_edge(&self.names, caller, callee)
+        self.requires(caller, callee) || has_edge(&self.mentions, caller, callee)
     }
 
     pub fn uses_transitively(&self, caller: &str, callee: &str) -> bool {
@@ -111,7 +111,8 @@ impl<'a> DependencyGraph<'a> {
     /// Whether a service starts after another, and stops before it.
     pub fn starts_after(&self, service: &str, other: &str) -> bool {
         has_one_way_edge(&self.requires, service, other)
-            || (self.calls == CallOrdering::Binding && has_one_way_edge(&self.uses, service, other))
+            || (self.calls == UndeclaredCallOrdering::Binding
+                && has_one_way_edge(&self.uses, service, other))
     }
 
     fn waits_for(&self, work: &PendingWork<'_>, other: &PendingWork<'_>) -> bool {
@@ -129,19 +130,21 @@ impl<'a> DependencyGraph<'a> {
     /// as jobs, and everything that they need.
     pub fn priority_services(
         &self,
-        open: &[PendingWork<'_>],
-        is_goal: impl Fn(&PendingWork<'_>) -> bool,
+        pending: &[PendingWork<'_>],
+        is_priority: impl Fn(&PendingWork<'_>) -> bool,
     ) -> BTreeSet<&'a str> {
-        let needs = |goal: &PendingWork<'_>, other: &PendingWork<'_>| match self.calls {
-            _ if goal.service == other.service => true,
-            CallOrdering::Advisory => {
-                other.action == Action::Start && self.calls(goal.service, other.service)
+        let needs = |priority_work: &PendingWork<'_>, other: &PendingWork<'_>| match self.calls {
+            _ if priority_work.service == other.service => true,
+            UndeclaredCallOrdering::Advisory => {
+                other.action == Action::Start && self.calls(priority_work.service, other.service)
             }
-            CallOrdering::Binding => self.waits_for(goal, other),
+            UndeclaredCallOrdering::Binding => self.waits_for(priority_work, other),
         };
         let mut urgent = BTreeSet::new();
-        for work in open {
-            if open.iter().any(|goal| is_goal(goal) && needs(goal, work))
+        for work in pending {
+            if pending
+                .iter()
+                .any(|priority_work| is_priority(priority_work) && needs(priority_work, work))
                 && let Some((service, dependencies)) = self.requires.get_key_value(work.service)
             {
                 urgent.extend(dependencies.iter().chain([service]));
@@ -154,7 +157,7 @@ impl<'a> DependencyGraph<'a> {
     /// Ties go to the lowest `preference`.
     pub fn next_work<P: Ord>(
         &self,
-        open: &[PendingWork<'_>],
+        pending: &[PendingWork<'_>],
         urgent: &BTreeSet<&str>,
         preference: impl Fn(&PendingWork<'_>) -> P,
     ) -> Vec<usize> {
@@ -165,14 +168,14 @@ impl<'a> DependencyGraph<'a> {
                     && companions.any(|companion| self.starts_after(companion, other.service))
             };
             (
-                open.iter().any(|other| self.waits_for(work, other)),
-                open.iter().any(delays_companion),
+                pending.iter().any(|other| self.waits_for(work, other)),
+                pending.iter().any(delays_companion),
                 !urgent.contains(work.service),
                 preference(work),
             )
         };
-        let ranks = Vec::from_iter(open.iter().map(rank));
+        let ranks = Vec::from_iter(pending.iter().map(rank));
         let best = ranks.iter().min();
-        Vec::from_iter((0..open.len()).filter(|position| ranks.get(*position) == best))
+        Vec::from_iter((0..pending.len()).filter(|position| ranks.get(*position) == best))
     }
 }

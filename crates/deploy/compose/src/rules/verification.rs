@@ -22,7 +22,7 @@ pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a service gets to recover. This is also the window in which failed calls are counted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for more calls if some have failed, but too few to decide.
-pub const MORE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
+pub const INCONCLUSIVE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
 const FAILED_CALLS_MIN: u64 = 3;
@@ -138,12 +138,12 @@ impl<'a> Verification<'a> {
         waited: Duration,
     ) -> Result<Option<WaitReason<'s>>, Error> {
         let covered = Vec::from_iter(statuses.iter().filter(|status| self.scope.covers(status)));
-        let mut doubt = None;
+        let mut wait_reason = None;
         for &status in &covered {
             let (reason, is_final) = if let Some(difference) = &status.difference {
                 (
                     difference.text.clone(),
-                    self.is_permanent(status, difference) || waited >= self.timeout,
+                    self.is_permanent_failure(status, difference) || waited >= self.timeout,
                 )
             } else {
                 let same = covered
@@ -157,7 +157,7 @@ impl<'a> Verification<'a> {
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
                     ErrorRateVerdict::Failing => (describe_calls(calls), is_own_fault),
-                    ErrorRateVerdict::Doubtful if waited < MORE_CALLS_TIMEOUT => {
+                    ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_CALLS_TIMEOUT => {
                         (describe_calls(calls), false)
                     }
                     ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
@@ -173,17 +173,19 @@ impl<'a> Verification<'a> {
                     problem.about(status_label(status)).because(reason),
                 ));
             }
-            doubt.get_or_insert(WaitReason { status, reason });
+            wait_reason.get_or_insert(WaitReason { status, reason });
         }
-        Ok(doubt)
+        Ok(wait_reason)
     }
 
-    fn is_permanent(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
+    fn is_permanent_failure(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
             // Another restart fails the deploy only if the container replaces a working one. Any
             // other container may be waiting for a dependency, and gets the whole timeout.
-            (DifferenceKind::Restarting, Some(id)) if status.baseline.replaces_working() => {
+            (DifferenceKind::Restarting, Some(id))
+                if status.baseline.replaces_working_containers() =>
+            {
                 let earlier = self
                     .restarts
                     .entry(id.clone())
@@ -292,7 +294,7 @@ pub fn add_other_failures<'a>(
 
 #[cfg(test)]
 mod tests {
-    use api_types::Behaviour;
+    use api_types::PreDeployBehaviour;
     use deploy_state::Baseline;
 
     use super::*;
@@ -303,7 +305,7 @@ mod tests {
             progress: DeployProgress::Passed,
             baseline: Baseline {
                 is_replaced: true,
-                ..Behaviour::Steady.into()
+                ..PreDeployBehaviour::Steady.into()
             },
             difference: kind.map(|kind| Difference {
                 kind,
@@ -341,7 +343,7 @@ mod tests {
         assert_eq!(verdict(verification, &restarting(5), 9), "fail");
     }
 
-    fn crashing(baseline: Behaviour, restarts: u64) -> [ServiceStatus; 1] {
+    fn crashing(baseline: PreDeployBehaviour, restarts: u64) -> [ServiceStatus; 1] {
         [ServiceStatus {
             baseline: baseline.into(),
             ..passed(Some(DifferenceKind::Restarting), restarts, 0)
@@ -350,7 +352,7 @@ mod tests {
 
     #[test]
     fn new_or_unchanged_container_may_crash_until_the_timeout() {
-        for baseline in [Behaviour::Absent, Behaviour::Steady] {
+        for baseline in [PreDeployBehaviour::Absent, PreDeployBehaviour::Steady] {
             let verification = &mut Verification::new(VerificationScope::All, None);
             for (seconds, expected) in [(0, "wait"), (59, "wait"), (60, "fail")] {
                 let statuses = crashing(baseline.clone(), seconds);
@@ -361,7 +363,7 @@ mod tests {
 
     #[test]
     fn service_that_was_failing_holds_up_only_itself_and_the_success() {
-        let statuses = crashing(Behaviour::Failing, 9);
+        let statuses = crashing(PreDeployBehaviour::Failing, 9);
         for (scope, expected) in [
             (VerificationScope::Crashes, "pass"),
             (VerificationScope::Placed, "pass"),

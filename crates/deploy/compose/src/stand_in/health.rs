@@ -24,7 +24,7 @@ use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instan
 const CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
-pub(crate) const CHECK_RETRIES: u32 = 3;
+pub(crate) const HEALTHCHECK_RETRIES: u32 = 3;
 /// Delay before an unchanged health state is first reported again. `STATE_REPEAT_INTERVAL` applies
 /// to later repeats.
 const FIRST_STATE_REPEAT_DELAY: Duration = Duration::from_secs(20);
@@ -33,7 +33,7 @@ const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// after 30 s.
 const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
 /// Maximum number of waiting checks. Beyond it, the oldest one is dropped and fails.
-const WAITING_CHECKS_MAX: usize = 16;
+const PENDING_HEALTH_CHECKS_MAX: usize = 16;
 
 /// Waits for the result of one check.
 pub(super) fn run_health_check() -> io::Result<()> {
@@ -69,7 +69,7 @@ async fn serve_checks_on(
             Ok(()) = is_routed_rx.changed() => {}
             accepted = listener.accept() => {
                 schedule.record_check(checks.len(), Instant::now());
-                if checks.len() == WAITING_CHECKS_MAX {
+                if checks.len() == PENDING_HEALTH_CHECKS_MAX {
                     checks.remove(0);
                 }
                 checks.push(accepted?.0);
@@ -92,32 +92,36 @@ struct ReplySchedule {
     is_routed: Option<bool>,
     /// The number of replies sent since the state last changed or a check arrived late or
     /// overlapped another, and the time of the latest reply.
-    answers: Option<(u32, Instant)>,
+    replies: Option<(u32, Instant)>,
 }
 
 impl ReplySchedule {
     fn set_routed(&mut self, is_routed: bool) {
         if is_routed != self.is_routed.unwrap_or(false) {
             self.is_routed = Some(is_routed);
-            self.answers = None;
+            self.replies = None;
         }
     }
 
     /// Records the arrival of a health check. Resets the reply count if the check is late or others
     /// are still `unanswered`, since Docker may then have missed a result.
     fn record_check(&mut self, unanswered: usize, now: Instant) {
-        self.answers
+        self.replies
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);
     }
 
     fn record_reply(&mut self, now: Instant) {
-        let count = self.answers.map_or(0, |(count, _)| count);
-        self.answers = Some((count.saturating_add(1), now));
+        let count = self.replies.map_or(0, |(count, _)| count);
+        self.replies = Some((count.saturating_add(1), now));
     }
 
     fn next_reply_time(&self, now: Instant) -> Option<Instant> {
-        let needed = if self.is_routed? { 1 } else { CHECK_RETRIES };
-        Some(match self.answers {
+        let needed = if self.is_routed? {
+            1
+        } else {
+            HEALTHCHECK_RETRIES
+        };
+        Some(match self.replies {
             Some((count, at)) if count == needed => at + FIRST_STATE_REPEAT_DELAY,
             Some((count, at)) if count > needed => at + STATE_REPEAT_INTERVAL,
             _ => now,

@@ -37,7 +37,8 @@ pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Res
 }
 
 async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
-    let (mut last_line, mut patience_end) = (String::new(), Instant::now() + AGENT_OUTAGE_TIMEOUT);
+    let (mut last_line, mut outage_deadline) =
+        (String::new(), Instant::now() + AGENT_OUTAGE_TIMEOUT);
     loop {
         let line = match request_lock(request).await {
             AgentReply::Granted(line) => {
@@ -45,10 +46,10 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
                 return Ok(());
             }
             AgentReply::Held(line) => {
-                patience_end = Instant::now() + AGENT_OUTAGE_TIMEOUT;
+                outage_deadline = Instant::now() + AGENT_OUTAGE_TIMEOUT;
                 line
             }
-            AgentReply::Failed(line) if Instant::now() < patience_end => line,
+            AgentReply::Failed(line) if Instant::now() < outage_deadline => line,
             AgentReply::Failed(line) => {
                 return Err(io::Error::other(format!(
                     "giving up after {AGENT_OUTAGE_TIMEOUT:?}, so the job does not run: {line}"
@@ -64,8 +65,8 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
 }
 
 async fn request_lock(request: &LockRequest) -> AgentReply {
-    let question = AgentQuery::Lock(request.clone());
-    let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
+    let query = AgentQuery::Lock(request.clone());
+    let reply = timeout(REPLY_TIMEOUT, query.send(Path::new(PROXY_DIRECTORY))).await;
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {
         AgentReply::Failed(format!(

@@ -32,12 +32,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub(crate) use self::health::CHECK_RETRIES;
+pub(crate) use self::health::HEALTHCHECK_RETRIES;
 use self::sockets::Sockets;
 
-/// The subcommand of a stand-in. `CHECK_COMMAND` is that of its health check.
+/// The subcommand of a stand-in. `HEALTHCHECK_COMMAND` is that of its health check.
 pub(crate) const STAND_IN_COMMAND: &str = "stand-in";
-pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
+pub(crate) const HEALTHCHECK_COMMAND: &str = "stand-in-check";
 /// The subcommand that runs in place of a cluster job on a guest machine, which must skip such
 /// jobs.
 pub(crate) const SKIPPED_JOB_COMMAND: &str = "stand-in-job";
@@ -57,18 +57,18 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(500);
 /// may never come back, for example if the state directory was moved.
 const PROXY_OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close client connections before the container's network is torn down.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for
 /// any other command line.
-pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
-    let outcome = match words.as_slice() {
-        [command] if command == CHECK_COMMAND => health::run_health_check(),
+pub fn run(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+    let args = Vec::from_iter(args.map(|word| word.to_string_lossy().into_owned()));
+    let outcome = match args.as_slice() {
+        [command] if command == HEALTHCHECK_COMMAND => health::run_health_check(),
         [command] if command == PLACEHOLDER_COMMAND => run_placeholder(),
-        [command, words @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(words)),
-        [command, service, words @ ..] if command == STAND_IN_COMMAND => {
-            block_on(serve(service, words))
+        [command, args @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(args)),
+        [command, service, args @ ..] if command == STAND_IN_COMMAND => {
+            block_on(serve(service, args))
         }
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
             block_on(lock::wait_for_lock(job, dependencies))
@@ -102,9 +102,9 @@ fn run_placeholder() -> io::Result<()> {
     io::copy(&mut io::stdin(), &mut io::sink()).map(drop)
 }
 
-fn block_on(program: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+fn block_on(future: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().build()?.block_on(program)
+    runtime.enable_all().build()?.block_on(future)
 }
 
 /// Whether `docker compose run` started this container. It attaches stdin, which `up` leaves at
@@ -115,10 +115,10 @@ fn is_one_off() -> bool {
     std::process::id() == 1 && devices.is_some_and(|(input, null)| input != null)
 }
 
-async fn serve(service: &str, words: &[String]) -> io::Result<()> {
-    let ports = Vec::from_iter(words.iter().filter_map(|word| parse_port(word)));
-    let partners = Vec::from_iter(words.iter().filter_map(|word| parse_partner(word)));
-    if ports.len() + partners.len() < words.len() {
+async fn serve(service: &str, args: &[String]) -> io::Result<()> {
+    let ports = Vec::from_iter(args.iter().filter_map(|word| parse_port(word)));
+    let partners = Vec::from_iter(args.iter().filter_map(|word| parse_partner(word)));
+    if ports.len() + partners.len() < args.len() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic and cannot run commands; \
              use a host that runs {service}"
@@ -145,17 +145,17 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
     };
     let stopped = async {
         tokio::select! {
-            _ = terminate.recv() => stop::wait_for_callers(service).await,
+            _ = terminate.recv() => stop::wait_for_callers_to_stop(service).await,
             _ = interrupt.recv() => {}
         }
     };
     tokio::select! {
-        error = stand_in.serve_proxies() => return Err(error),
+        error = stand_in.run_reconnect_loop() => return Err(error),
         outcome = health::serve_checks(is_routed_rx) => outcome?,
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
-        let _ = timeout(STOP_TIMEOUT, channel.shut_down_and_wait()).await;
+        let _ = timeout(CONNECTION_CLOSE_TIMEOUT, channel.shut_down_and_wait()).await;
     }
     Ok(())
 }
@@ -181,8 +181,8 @@ struct StandIn<'a> {
 impl StandIn<'_> {
     /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
     /// ever connect again.
-    async fn serve_proxies(&mut self) -> io::Error {
-        let mut pauses = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
+    async fn run_reconnect_loop(&mut self) -> io::Error {
+        let mut backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
         self.log_state_change("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
             // There is no proxy to say whether the service is up, so reopen the ports that were
@@ -190,7 +190,7 @@ impl StandIn<'_> {
             self.sockets.reopen_stored_ports();
         }
         loop {
-            if let Err(error) = self.serve_proxy(&mut pauses).await {
+            if let Err(error) = self.serve_proxy_connection(&mut backoff).await {
                 self.log_state_change(&match self.waited < PROXY_OUTAGE_TIMEOUT {
                     true => format!("waiting for the sidecar proxy on this host: {error}"),
                     false => {
@@ -211,9 +211,9 @@ impl StandIn<'_> {
             if self.waited >= PROXY_OUTAGE_TIMEOUT {
                 self.refuse_clients();
             }
-            let pause = pauses.next_delay();
-            sleep(pause).await;
-            self.waited += pause;
+            let delay = backoff.next_delay();
+            sleep(delay).await;
+            self.waited += delay;
         }
     }
 
@@ -225,7 +225,7 @@ impl StandIn<'_> {
     }
 
     /// Serves one proxy until it hangs up.
-    async fn serve_proxy(&mut self, pauses: &mut Backoff) -> io::Result<()> {
+    async fn serve_proxy_connection(&mut self, backoff: &mut Backoff) -> io::Result<()> {
         let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
         let hello = Message::Hello {
             version: PROTOCOL_VERSION,
@@ -261,7 +261,7 @@ impl StandIn<'_> {
                     self.sockets.store_ports();
                 }
                 Message::Routed => {
-                    pauses.reset();
+                    backoff.reset();
                     self.is_routed_tx.send_replace(true);
                     self.log_state_change("routed");
                 }

@@ -17,14 +17,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the agent lets the stand-in exit. Returns at once on a guest, without an agent, or
 /// with a 0.5.0 agent. Docker's SIGKILL is the only time limit.
-pub(super) async fn wait_for_callers(service: &str) {
+pub(super) async fn wait_for_callers_to_stop(service: &str) {
     let signalled = Instant::now();
     loop {
-        let question = AgentQuery::MayExit {
+        let query = AgentQuery::MayExit {
             service: service.to_owned(),
             waited: signalled.elapsed(),
         };
-        let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
+        let reply = timeout(REPLY_TIMEOUT, query.send(Path::new(PROXY_DIRECTORY))).await;
         if !matches!(reply, Ok(Ok(AgentReply::Held(_)))) {
             return;
         }

@@ -119,7 +119,7 @@ fn remedy(mut world: ClusterModel, host: usize, mut names_database: bool) -> Res
 }
 
 fn explore(storage: Storage) {
-    let (steps_max, outcomes_min) = sys::test_effort::sample_or_full((4, 100), (5, 1000));
+    let (steps_max, outcomes_min) = sys::test_effort::quick_or_full_suite((4, 100), (5, 1000));
     let (mut tally, mut seen) = (ExplorationTally::default(), HashSet::new());
     let mut level = vec![(ClusterModel::new(storage), Vec::new())];
     for _ in 0..steps_max {

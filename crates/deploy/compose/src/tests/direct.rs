@@ -22,7 +22,7 @@ fn callers_of_bus(label: &str) -> Project {
 /// on another.
 #[test]
 fn name_leads_to_the_service_or_its_stand_in_after_any_history() {
-    let deploys = sys::test_effort::sample_or_full(3, 4);
+    let deploys = sys::test_effort::quick_or_full_suite(3, 4);
     for history in 0..1_u32 << (2 * deploys) {
         let mut host = Host::default();
         for step in 0..deploys {

@@ -4,9 +4,9 @@ use super::*;
 use crate::{
     override_file::{
         recreation::plan_recreations,
-        renewal::{has_older_image, renew_stand_ins},
+        renewal::{has_older_image, mark_stand_ins_for_recreation},
     },
-    plan::Drawback,
+    plan::StaleSettingsIssue,
     project::targets::{self, PROJECT_NAME_PLACEHOLDER},
 };
 
@@ -64,7 +64,7 @@ fn hashes(file: &str) -> BTreeMap<String, String> {
 pub(super) struct Host {
     pub(super) file: String,
     renews: bool,
-    drawbacks: Vec<(String, Drawback)>,
+    drawbacks: Vec<(String, StaleSettingsIssue)>,
 }
 
 impl Host {
@@ -79,7 +79,7 @@ impl Host {
             &cluster,
             &containers,
         );
-        renew_stand_ins(&mut plan, self.renews);
+        mark_stand_ins_for_recreation(&mut plan, self.renews);
         let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
         let kept = hashes(&render(&plan));
         plan_recreations(&mut plan, &kept);
@@ -93,7 +93,7 @@ impl Host {
                 .all(|name| plan.recreated.contains_key(name.as_str()))
         );
         self.drawbacks = plan
-            .drawbacks
+            .stale_settings_issues
             .into_iter()
             .map(|(name, drawback)| (name.into(), drawback))
             .collect();
@@ -159,7 +159,7 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
     assert_eq!(host.deploy(&grown, "web db api"), "api web");
     assert_eq!(
         host.drawbacks,
-        [("db".into(), Drawback::NewAddress("api".into()))]
+        [("db".into(), StaleSettingsIssue::NewAddress("api".into()))]
     );
     assert_eq!(host.deploy(&grown, "web db"), "api");
 }
@@ -267,7 +267,7 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
             ..LocalContainer::default()
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
-        renew_stand_ins(&mut plan, false);
+        mark_stand_ins_for_recreation(&mut plan, false);
         assert_eq!(has_older_image(&plan, "db"), is_kept);
     }
 }

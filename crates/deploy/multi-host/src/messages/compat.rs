@@ -8,7 +8,7 @@ use problem::Error;
 use serde::{Deserialize, Serialize};
 use sys::text::values::{format_duration, parse_duration};
 
-use super::{Access, DataMount, HostReport, MountInput};
+use super::{DataMount, HostReport, MountAccess, MountInput};
 
 /// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -107,9 +107,9 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
             },
             project_path: Some(mount.path.clone()),
             access: if mount.may_be_empty {
-                Access::Data
+                MountAccess::Data
             } else {
-                Access::ReadOnly
+                MountAccess::ReadOnly
             },
             is_missing: mount.is_missing,
             ..MountInput::default()

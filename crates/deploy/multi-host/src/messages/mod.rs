@@ -72,7 +72,7 @@ pub enum Request {
     Offer(Manifest),
     /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
-    /// Builds and pulls the images for the checked request. Returns [`HostWork`].
+    /// Builds and pulls the images for the checked request. Returns [`PendingHostWork`].
     Prepare,
     /// Checks that the session has the root privileges that `Invite` and `Join` need.
     RequireRoot,
@@ -313,7 +313,7 @@ pub struct MountInput {
     pub mount: DataMount,
     /// The source relative to the project directory, if it is inside that.
     pub project_path: Option<String>,
-    pub access: Access,
+    pub access: MountAccess,
     /// Whether the host runs the service now.
     pub is_in_use: bool,
     /// Whether the source does not exist, so that Docker would create an empty directory.
@@ -350,7 +350,7 @@ impl MountInput {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Access {
+pub enum MountAccess {
     #[default]
     ReadOnly,
     /// The mount is writable (no `:ro`), but holds a configuration file or scripts.
@@ -423,7 +423,7 @@ pub struct ImageHistory {
 /// The work that remains for a host once it has built and pulled the images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostWork {
+pub struct PendingHostWork {
     pub actions: Vec<(String, Action)>,
     /// Whether the host has work besides `actions`, such as updating its placement or stand-ins, or
     /// removing orphans.

@@ -13,13 +13,13 @@ use deploy_state::ServiceStatus;
 use super::schedule::RunStep;
 
 #[derive(Debug)]
-pub struct AlreadyFailing {
+pub struct AlreadyFailingServices {
     services: BTreeSet<String>,
     /// The already failing services that have failed again in this deploy.
     given_up: BTreeSet<String>,
 }
 
-impl AlreadyFailing {
+impl AlreadyFailingServices {
     /// Collects the failing services. One that moves with its data is excluded, since its failure
     /// must roll back the move.
     pub fn new(statuses: &[ServiceStatus], steps: &[RunStep]) -> Self {
@@ -42,7 +42,7 @@ impl AlreadyFailing {
 
     /// Whether the deploy succeeded apart from the already failing services: there are such
     /// services, at least one other service was updated, and all others work.
-    pub fn are_others_deployed(&self, statuses: &[ServiceStatus]) -> bool {
+    pub fn other_services_succeeded(&self, statuses: &[ServiceStatus]) -> bool {
         let mut others = statuses.iter().filter(|status| {
             status.progress != DeployProgress::Excluded && !self.services.contains(&status.service)
         });
@@ -116,7 +116,7 @@ fn filter_stages(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -
 
 #[cfg(test)]
 mod tests {
-    use api_types::Behaviour;
+    use api_types::PreDeployBehaviour;
 
     use super::*;
 
@@ -133,7 +133,7 @@ mod tests {
     fn service_that_fails_again_reaches_no_further_host_unlike_the_others() {
         let worker = ServiceStatus {
             service: "worker".into(),
-            baseline: Behaviour::Failing.into(),
+            baseline: PreDeployBehaviour::Failing.into(),
             ..ServiceStatus::default()
         };
         let steps = [
@@ -141,7 +141,7 @@ mod tests {
             step(1, StageKind::Release, &["worker", "web"]),
             step(0, StageKind::Remove, &[]),
         ];
-        let mut failing = AlreadyFailing::new(&[worker], &steps);
+        let mut failing = AlreadyFailingServices::new(&[worker], &steps);
         let steps = failing.isolate_failing_services(&steps);
         let names = steps
             .iter()

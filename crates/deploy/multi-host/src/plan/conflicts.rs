@@ -8,17 +8,17 @@ use sys::text::format_list;
 
 use super::{
     facts::{Host, contains_name},
-    mounts::Mounts,
-    moves::{MountLocation, Storage, describe_usage},
+    mounts::ClassifiedMounts,
+    moves::{HostStorage, MountLocation, describe_usage},
 };
 use crate::messages::DataMount;
 
 pub(super) fn conflict_error(
     name: &str,
     conflict: &PlacementConflict,
-    mounts: &Mounts<'_>,
+    mounts: &ClassifiedMounts<'_>,
     advice: FixWording,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
 ) -> FailedCheck {
     let hosts = mounts.hosts;
     let copies = DataCopies::measure(name, mounts, storage);
@@ -104,7 +104,7 @@ struct DataCopies<'a> {
 }
 
 impl<'a> DataCopies<'a> {
-    fn measure(name: &str, mounts: &Mounts<'a>, storage: &mut dyn Storage) -> Self {
+    fn measure(name: &str, mounts: &ClassifiedMounts<'a>, storage: &mut dyn HostStorage) -> Self {
         let hosts = mounts.hosts;
         let listed = Vec::from_iter(
             (0..hosts.len()).filter(|host| contains_name(&hosts[*host].listed, name)),
@@ -123,13 +123,13 @@ impl<'a> DataCopies<'a> {
             let destination = &hosts[host].destination;
             let is_current = mounts.data_state(host, name) == DataState::Here;
             for mount in hosts[host].data_mounts(name) {
-                if let Ok(extent) = storage.measure(MountLocation { host, mount })
-                    && (is_current || extent.has_data)
+                if let Ok(usage) = storage.measure(MountLocation { host, mount })
+                    && (is_current || usage.has_data)
                 {
                     copies.summaries.push(format!(
                         "{} on {destination}: {}",
                         mount.source,
-                        describe_usage(&extent)
+                        describe_usage(&usage)
                     ));
                     if !is_current {
                         copies.earlier_home = Some(destination);

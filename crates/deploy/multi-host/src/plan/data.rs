@@ -3,22 +3,22 @@
 
 use std::path::Path;
 
-use compose::rules::{CopyMode, DataState, FailedCheck, data};
+use compose::rules::{DataCopyMode, DataState, FailedCheck, data};
 use problem::Problem;
 
 use super::{
     conflicts,
     facts::{Host, UpOptions, all_services},
-    inputs::{self, InputCopy},
-    mounts::Mounts,
-    moves::{self, Move, Storage},
+    inputs::{self, MountInputCopy},
+    mounts::ClassifiedMounts,
+    moves::{self, HostStorage, Move},
 };
 use crate::messages::{DataMount, Service};
 
 #[derive(Debug)]
 pub struct DataPlan {
     pub moves: Vec<Move>,
-    pub copies: Vec<InputCopy>,
+    pub copies: Vec<MountInputCopy>,
     /// The failed checks of all hosts, which `--force` may override.
     pub failed_checks: Vec<FailedCheck>,
     /// The errors and warnings about the transfers, on which `--force` has no effect.
@@ -29,11 +29,11 @@ pub fn plan(
     hosts: &[Host],
     project: &str,
     options: &UpOptions,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
 ) -> DataPlan {
-    let mounts = Mounts::classify(hosts, storage);
-    let mut failed_checks = Vec::from_iter(check_lost_directory(&mounts));
-    let mut moves = apply_data_rule(&mounts, options, storage, &mut failed_checks);
+    let mounts = ClassifiedMounts::classify(hosts, storage);
+    let mut failed_checks = Vec::from_iter(check_lost_project_directory(&mounts));
+    let mut moves = plan_stateful_moves(&mounts, options, storage, &mut failed_checks);
     let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
     failed_checks.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
     let mut copies = inputs::plan(hosts, options, storage, &mut moves, &mut failed_checks);
@@ -54,16 +54,16 @@ pub fn plan(
 }
 
 /// Returns the moves of stateful services, and adds to the `failed` checks.
-fn apply_data_rule(
-    mounts: &Mounts<'_>,
+fn plan_stateful_moves(
+    mounts: &ClassifiedMounts<'_>,
     options: &UpOptions,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
     failed: &mut Vec<FailedCheck>,
 ) -> Vec<Move> {
     let copying = if options.deploy.move_data {
-        CopyMode::Requested
+        DataCopyMode::Requested
     } else {
-        CopyMode::No
+        DataCopyMode::No
     };
     let mut moves = Vec::new();
     for Service { name, .. } in all_services(mounts.hosts) {
@@ -94,7 +94,7 @@ fn apply_data_rule(
 /// Fails if data may have been left in a project directory whose location is unknown. Only
 /// containers reveal where plain Compose ran. If there are none, the deploy could start in a new
 /// directory without that data.
-fn check_lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
+fn check_lost_project_directory(mounts: &ClassifiedMounts<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts
         .iter()

@@ -8,7 +8,7 @@ use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
-    Container, DataMount, HostDescription, HostReport, HostWork, ImageHistory, MountInput,
+    Container, DataMount, HostDescription, HostReport, ImageHistory, MountInput, PendingHostWork,
     ProtocolRevision, Service, Teardown, compat::StageRequest,
 };
 
@@ -61,7 +61,7 @@ pub struct Host {
     pub image_history: ImageHistory,
     /// The files whose content this run has uploaded to the host.
     pub received: Vec<String>,
-    pub work: HostWork,
+    pub work: PendingHostWork,
     /// The result of the last comparison with the host's desired state.
     pub statuses: Vec<ServiceStatus>,
     pub teardown: Teardown,

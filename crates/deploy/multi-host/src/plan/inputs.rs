@@ -10,16 +10,16 @@ use problem::{Error, Problem};
 use super::{
     facts::{Host, UpOptions, contains_name},
     mounts::services_writing_to,
-    moves::{self, MountLocation, Move, Storage, Transfer, describe_space_shortage},
+    moves::{self, HostStorage, MountLocation, Move, Transfer, describe_space_shortage},
 };
-use crate::messages::{Access, DataMount, HostFiles, MountInput};
+use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
 
 const PROBLEM_CATEGORY: &str = "files";
 
 /// A planned copy of files that a service only reads, so that no service has to stop for it. Hosts
 /// are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InputCopy {
+pub struct MountInputCopy {
     pub from: usize,
     pub to: usize,
     pub transfer: Transfer,
@@ -27,7 +27,7 @@ pub struct InputCopy {
 
 /// One mount, secret or config of a service, as seen on two hosts: the one that will run the
 /// service, and one that has the files now.
-struct InputPair<'a> {
+struct MountOnTwoHosts<'a> {
     hosts: &'a [Host],
     from: usize,
     to: usize,
@@ -46,7 +46,7 @@ enum InputAction {
 
 /// Finds another host on which this mount, secret or config has files that did not come from the
 /// checkout.
-pub(crate) fn find_origin<'a>(
+pub(crate) fn find_host_with_files<'a>(
     hosts: &'a [Host],
     to: usize,
     new: &MountInput,
@@ -59,7 +59,7 @@ pub(crate) fn find_origin<'a>(
     let has_volume = new.mount.is_volume() && matches!(new.host_files, HostFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
-            && old.access != Access::Data
+            && old.access != MountAccess::Data
             && (&old.mount.service, &old.mount.target) == (&new.mount.service, &new.mount.target)
             && (old.host_owned_source().is_some() || has_volume)
     })
@@ -70,10 +70,10 @@ pub(crate) fn find_origin<'a>(
 pub(super) fn plan(
     hosts: &[Host],
     options: &UpOptions,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
     moves: &mut Vec<Move>,
     failed: &mut Vec<FailedCheck>,
-) -> Vec<InputCopy> {
+) -> Vec<MountInputCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
         for new in host.mount_inputs(options) {
@@ -93,11 +93,11 @@ pub(super) fn plan(
                     continue;
                 }
                 Some(planned) if planned.from == to => {
-                    failed.extend(left_behind_warning(hosts, planned, new).map(Into::into));
+                    failed.extend(reader_left_behind_warning(hosts, planned, new).map(Into::into));
                 }
                 _ => {}
             }
-            let Some((from, old)) = find_origin(hosts, to, new) else {
+            let Some((from, old)) = find_host_with_files(hosts, to, new) else {
                 continue;
             };
             // Ignore a writer with `data: false`. Its files do not move to this host with it, so
@@ -108,7 +108,7 @@ pub(super) fn plan(
                 .into_iter()
                 .filter(|writer| writer != name && !is_disposable(writer))
                 .max_by_key(|writer| host.will_run(writer));
-            let pair = InputPair {
+            let pair = MountOnTwoHosts {
                 hosts,
                 from,
                 to,
@@ -121,7 +121,7 @@ pub(super) fn plan(
             match pair.required_action(storage) {
                 None => {}
                 // No separate copy is needed: moving a service includes all its writable files.
-                Some(_) if is_moving && old.access == Access::Config => {}
+                Some(_) if is_moving && old.access == MountAccess::Config => {}
                 Some(InputAction::Move) if options.deploy.move_data => {
                     moves::add_move(moves, hosts, name, from, to);
                 }
@@ -166,7 +166,11 @@ fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
 }
 
 /// Warns of a service that stays on its host, while the data that it reads moves away.
-fn left_behind_warning(hosts: &[Host], planned: &Move, input: &MountInput) -> Option<Problem> {
+fn reader_left_behind_warning(
+    hosts: &[Host],
+    planned: &Move,
+    input: &MountInput,
+) -> Option<Problem> {
     if input.is_sent && input.host_owned_source().is_none() {
         return None;
     }
@@ -191,13 +195,13 @@ fn same_host_advice(reader: &str, writer: &str) -> String {
     format!("list {reader} and {writer} under the same host in sidecar.yaml")
 }
 
-impl InputPair<'_> {
-    fn required_action(&self, storage: &mut dyn Storage) -> Option<InputAction> {
+impl MountOnTwoHosts<'_> {
+    fn required_action(&self, storage: &mut dyn HostStorage) -> Option<InputAction> {
         let (old, new) = (self.old, self.new);
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
             && self.hosts.iter().filter(|host| runs(host)).count() == 1;
-        let may_move = old.access == Access::Config && is_handed_over && !new.is_in_use;
+        let may_move = old.access == MountAccess::Config && is_handed_over && !new.is_in_use;
         // Skip secrets that only the hosts have, because a separate check compares them in every
         // run.
         let mut secrets = self.hosts[self.to].report.own_files.iter();
@@ -227,7 +231,7 @@ impl InputPair<'_> {
     }
 
     /// Compares the files of both hosts; `None` if they are unreadable or too large.
-    fn have_equal_files(&self, storage: &mut dyn Storage) -> Option<bool> {
+    fn have_equal_files(&self, storage: &mut dyn HostStorage) -> Option<bool> {
         if let (HostFiles::Some(Some(old)), HostFiles::Some(Some(new))) =
             (self.old.host_files, self.new.host_files)
         {
@@ -245,7 +249,7 @@ impl InputPair<'_> {
         Some(old.listing == new.listing && old.contents? == new.contents?)
     }
 
-    fn to_input_copy(&self) -> InputCopy {
+    fn to_input_copy(&self) -> MountInputCopy {
         let source = DataMount {
             source: self
                 .old
@@ -254,7 +258,7 @@ impl InputPair<'_> {
                 .clone(),
             ..self.old.mount.clone()
         };
-        InputCopy {
+        MountInputCopy {
             from: self.from,
             to: self.to,
             transfer: Transfer {
@@ -327,9 +331,9 @@ impl InputPair<'_> {
 /// Fills in the size of each copy, and drops copies that another one covers. Returns an error for
 /// each target that already has files or lacks disk space.
 pub(crate) fn check_copies(
-    copies: &mut Vec<InputCopy>,
+    copies: &mut Vec<MountInputCopy>,
     hosts: &[Host],
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
 ) -> Result<Vec<Problem>, Error> {
     let (mut open, mut errors) = (std::mem::take(copies), Vec::new());
     // Sort by path, so that a directory is handled before the mounts inside it.

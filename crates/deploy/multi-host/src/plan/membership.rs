@@ -60,7 +60,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
                         "run this once, and restart all agents with the SIDECAR_JOIN setting that \
                          it prints",
                     )
-                    .run("sidecar join-token"),
+                    .with_command("sidecar join-token"),
             );
         }
     }

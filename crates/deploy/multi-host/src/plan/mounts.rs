@@ -10,11 +10,11 @@ use compose::rules::{DataState, FailedCheck, HostDataFacts};
 
 use super::{
     facts::{Host, contains_name},
-    moves::{MountLocation, Storage, matching_mount_on_host},
+    moves::{HostStorage, MountLocation, matching_mount_on_host},
 };
-use crate::messages::{Access, MountInput};
+use crate::messages::{MountAccess, MountInput};
 
-pub(super) struct Mounts<'a> {
+pub(super) struct ClassifiedMounts<'a> {
     pub(super) hosts: &'a [Host],
     /// The class for each host index and service name.
     classes: BTreeMap<(usize, &'a str), MountClass>,
@@ -34,8 +34,8 @@ enum MountClass {
     SharedStorage,
 }
 
-impl<'a> Mounts<'a> {
-    pub(super) fn classify(hosts: &'a [Host], storage: &mut dyn Storage) -> Self {
+impl<'a> ClassifiedMounts<'a> {
+    pub(super) fn classify(hosts: &'a [Host], storage: &mut dyn HostStorage) -> Self {
         let mut classes = BTreeMap::new();
         for (index, host) in hosts.iter().enumerate() {
             for service in &host.report.services {
@@ -108,7 +108,7 @@ fn has_only_config(host: &Host, name: &str) -> bool {
         && host.report.inputs.iter().any(|input| {
             input.mount.service == name
                 && input.is_in_use
-                && input.access == Access::Config
+                && input.access == MountAccess::Config
                 && input.host_owned_source().is_some()
         })
 }
@@ -119,7 +119,7 @@ fn shares_storage_with_home(
     hosts: &[Host],
     host: usize,
     name: &str,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
 ) -> bool {
     let runs_on_data = |other: &usize| {
         hosts[*other].data_state(name) == DataState::Here
@@ -132,7 +132,7 @@ fn shares_storage_with_home(
         let target = MountLocation { host, mount };
         let source = matching_mount_on_host(hosts, home, mount);
         source.and_then(|source| storage.is_shared(source, target)) == Some(true)
-            || storage.measure(target).is_ok_and(|extent| !extent.has_data)
+            || storage.measure(target).is_ok_and(|usage| !usage.has_data)
     };
     let mounts = hosts[host].data_mounts(name);
     home != host && !mounts.is_empty() && mounts.iter().all(is_shared_or_empty)
@@ -147,7 +147,7 @@ pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountInput) -> 
             .report
             .inputs
             .iter()
-            .filter(|outer| outer.access == Access::Data)
+            .filter(|outer| outer.access == MountAccess::Data)
         {
             let name = &outer.mount.service;
             let is_writable = host
@@ -162,7 +162,7 @@ pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountInput) -> 
                 (Some(outer), Some(inner)) => Path::new(inner).starts_with(outer),
                 _ => Path::new(&input.mount.source).starts_with(&outer.mount.source),
             };
-            if is_writable && is_around && !is_project && input.access != Access::Data {
+            if is_writable && is_around && !is_project && input.access != MountAccess::Data {
                 writers.push(name.as_str());
             }
         }

@@ -43,7 +43,7 @@ pub struct MountLocation<'a> {
 }
 
 /// Queries to the hosts about their files.
-pub trait Storage {
+pub trait HostStorage {
     fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error>;
     /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
     fn is_shared(&mut self, source: MountLocation<'_>, target: MountLocation<'_>) -> Option<bool>;
@@ -57,8 +57,8 @@ pub trait Storage {
 pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
     let host = &hosts[from];
     let overlap = |one: &DataMount, other: &DataMount| {
-        relative_source(one, other)
-            .or_else(|| relative_source(other, one))
+        nested_source_path(one, other)
+            .or_else(|| nested_source_path(other, one))
             .is_some()
     };
     let is_related = |other: &String| {
@@ -91,7 +91,7 @@ pub fn check_moves(
     moves: &mut [Move],
     hosts: &[Host],
     project: &str,
-    storage: &mut dyn Storage,
+    storage: &mut dyn HostStorage,
 ) -> Result<Vec<Problem>, Error> {
     let mut preflight = MoveChecker {
         hosts,
@@ -138,7 +138,7 @@ pub fn check_moves(
 
 struct MoveChecker<'a> {
     hosts: &'a [Host],
-    storage: &'a mut dyn Storage,
+    storage: &'a mut dyn HostStorage,
     /// The disk space needed so far, by index of the receiving host.
     needed_bytes: BTreeMap<usize, u64>,
     /// The size of the backups that go to another disk, by index of the receiving host.
@@ -153,7 +153,7 @@ impl MoveChecker<'_> {
         let name = &source.mount.service;
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;
-        let refusal = |cause: String| {
+        let rejection = |cause: String| {
             Problem::failed("data", format!("cannot move {name} to {new}")).because(cause)
         };
         let original = self.storage.measure(source)?;
@@ -161,7 +161,7 @@ impl MoveChecker<'_> {
             return Ok(());
         }
         let Some(target) = matching_mount_on_host(self.hosts, planned.to, source.mount) else {
-            let problem = refusal(format!(
+            let problem = rejection(format!(
                 "the Compose file has no bind mount or local named volume at {} to copy the data \
                  into",
                 source.mount.target
@@ -172,26 +172,26 @@ impl MoveChecker<'_> {
             )));
             return Ok(());
         };
-        let is_rival = |other: &Transfer| {
+        let has_same_target = |other: &Transfer| {
             other.target.source == target.mount.source && other.source.source != mount.source
         };
-        if let Some(position) = planned.transfers.iter().position(is_rival)
+        if let Some(position) = planned.transfers.iter().position(has_same_target)
             && original.has_data
         {
-            let rival = planned.transfers.remove(position).source;
+            let conflicting_source = planned.transfers.remove(position).source;
             if self
                 .storage
                 .measure(MountLocation {
                     host,
-                    mount: &rival,
+                    mount: &conflicting_source,
                 })?
                 .has_data
             {
                 let cause = format!(
                     "{old} has two volumes for {}: {} and {}",
-                    mount.target, rival.source, mount.source
+                    mount.target, conflicting_source.source, mount.source
                 );
-                self.problems.push(refusal(cause).fix(format!(
+                self.problems.push(rejection(cause).fix(format!(
                     "first deploy {name} on {old} with the volume that has the current data, and \
                      then move it"
                 )));
@@ -219,17 +219,17 @@ impl MoveChecker<'_> {
         let needed = self.needed_bytes.entry(planned.to).or_default();
         *needed += original.used_bytes;
         if existing.has_data {
-            let problem = refusal(format!(
+            let problem = rejection(format!(
                 "{path} already contains data on {new} ({old}, in use: {}; {new}: {})",
                 describe_usage(&original),
                 describe_usage(&existing)
             ));
-            self.problems.push(add_fixes_for_both_copies(
+            self.problems.push(add_duplicate_data_fixes(
                 problem, old, new, &existing, is_shared,
             ));
         } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
             self.problems
-                .push(refusal(cause).fix(format!("free up disk space on {new}")));
+                .push(rejection(cause).fix(format!("free up disk space on {new}")));
         } else if let Some(backup) = &existing.backup {
             let shortage = backup.free_bytes.and_then(|free| {
                 let needed = self.backup_bytes.entry(planned.to).or_default();
@@ -237,7 +237,7 @@ impl MoveChecker<'_> {
                 describe_space_shortage(&backup.path, free, *needed)
             });
             self.problems.push(match shortage {
-                Some(cause) => refusal(cause).fix(format!("free up disk space on {new}")),
+                Some(cause) => rejection(cause).fix(format!("free up disk space on {new}")),
                 None => Problem::warning(
                     "data",
                     format!(
@@ -270,14 +270,14 @@ pub(super) fn describe_space_shortage(path: &str, free: u64, needed: u64) -> Opt
     })
 }
 
-fn add_fixes_for_both_copies(
+fn add_duplicate_data_fixes(
     problem: Problem,
     old: &str,
     new: &str,
     existing: &DiskUsage,
     is_shared: Option<bool>,
 ) -> Problem {
-    let doubt = if is_shared.is_none() {
+    let shared_storage_clause = if is_shared.is_none() {
         ", or if both hosts share this storage"
     } else {
         ""
@@ -285,11 +285,11 @@ fn add_fixes_for_both_copies(
     let command = existing.backup_command.as_ref();
     problem
         .fix(format!(
-            "to use the data on {new}{doubt}, pass --force instead of --move-data, which keeps \
+            "to use the data on {new}{shared_storage_clause}, pass --force instead of --move-data, which keeps \
              both copies; to use the data from {old}, first move the files on {new} to a backup \
              directory"
         ))
-        .run(
+        .with_command(
             command
                 .map(|command| format!("ssh {} {}", shell_quote(new), shell_quote(command)))
                 .unwrap_or_default(),
@@ -299,13 +299,13 @@ fn add_fixes_for_both_copies(
 impl Transfer {
     /// Whether this transfer also carries another mount: the same one, or one nested in it.
     pub(super) fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
-        let nested = relative_source(&self.target, target);
+        let nested = nested_source_path(&self.target, target);
         self.target.source == target.source
-            || (nested.is_some() && nested == relative_source(&self.source, source))
+            || (nested.is_some() && nested == nested_source_path(&self.source, source))
     }
 }
 
-fn relative_source<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
+fn nested_source_path<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
     Path::new(&inner.source).strip_prefix(&outer.source).ok()
 }
 
@@ -372,13 +372,13 @@ pub fn check_data_paths(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
     planned.transfers.iter().filter_map(check).collect()
 }
 
-pub(super) fn describe_usage(extent: &DiskUsage) -> String {
-    match extent
+pub(super) fn describe_usage(usage: &DiskUsage) -> String {
+    match usage
         .last_write
         .and_then(|seconds| Timestamp::from_second(seconds).ok())
     {
-        Some(time) => format!("{}, last written {time}", format_size(extent.used_bytes)),
-        None if extent.has_data => format_size(extent.used_bytes),
+        Some(time) => format!("{}, last written {time}", format_size(usage.used_bytes)),
+        None if usage.has_data => format_size(usage.used_bytes),
         None => "empty".to_owned(),
     }
 }

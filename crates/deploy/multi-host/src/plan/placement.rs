@@ -233,7 +233,7 @@ pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> 
 /// Reports stateful services that would start without data. If the old server is gone and the other
 /// hosts never joined it, its replacement looks like a first deploy. Only the command's flags then
 /// show that the user expects existing data.
-pub fn check_empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
+pub fn check_starts_without_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
     if !hosts.iter().all(is_new) || (options.skip.is_empty() && !options.deploy.move_data) {

@@ -18,19 +18,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     options::{Stage, StageKind},
-    rules::{Action, CallOrdering, DataState, DependencyGraph, PendingWork},
+    rules::{Action, DataState, DependencyGraph, PendingWork, UndeclaredCallOrdering},
 };
 
 use super::{
     facts::{Host, UpOptions, all_services, contains_name},
-    inputs::InputCopy,
+    inputs::MountInputCopy,
     moves::Move,
 };
 use crate::messages::{ProtocolRevision, Service};
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
-    Copy(InputCopy),
+    Copy(MountInputCopy),
     Move(Move),
     /// Stages that run in parallel, each on the host with this index.
     Release(Vec<(usize, Stage)>),
@@ -80,12 +80,12 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
     let mut open = scheduler.collect_assignments(options);
     while !open.is_empty() {
         let mut ready = scheduler.take_ready_assignments(&mut open);
-        if let Some(position) = scheduler.due_move(&ready) {
+        if let Some(position) = scheduler.first_blocking_move(&ready) {
             scheduler.begin_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
             scheduler.schedule_assignments(ready);
-            scheduler.schedule_checks_of_moved(&open);
+            scheduler.schedule_moved_service_checks(&open);
         }
     }
     // A forced move back to a host on which the service still runs has nothing to start, so no task
@@ -143,7 +143,7 @@ fn dependency_graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Depe
         &Vec::from_iter(services.keys().copied()),
         |name, other| contains_name(&services[name].depends_on, other),
         |name, other| contains_name(&services[name].calls, other),
-        CallOrdering::Binding,
+        UndeclaredCallOrdering::Binding,
     )
 }
 
@@ -203,18 +203,18 @@ impl<'a> Scheduler<'a> {
             action: task.action,
             companions: &[],
         }));
-        let is_goal = |work: &PendingWork<'_>| match self.active_moves[..] {
+        let is_priority = |work: &PendingWork<'_>| match self.active_moves[..] {
             [] => work.action == Action::Run,
             _ => self.is_stopped_for_move(work.service),
         };
-        let urgent = self.graph.priority_services(&pending, is_goal);
+        let urgent = self.graph.priority_services(&pending, is_priority);
         let next = self.graph.next_work(&pending, &urgent, |_| ());
         let mut is_next = (0..).map(|position| next.contains(&position));
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
     }
 
     /// Returns the index of the first pending move that one of these tasks depends on.
-    fn due_move(&self, tasks: &[Assignment<'a>]) -> Option<usize> {
+    fn first_blocking_move(&self, tasks: &[Assignment<'a>]) -> Option<usize> {
         let is_concerned = |name: &String| {
             let mut services = tasks.iter().map(|task| task.service);
             services.any(|service| service.name == *name || service.shares.contains(name))
@@ -229,7 +229,7 @@ impl<'a> Scheduler<'a> {
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
             // Start new services first, since the moved service's health may depend on them.
-            self.add_first_starts(ready);
+            self.schedule_new_service_starts(ready);
             self.active_moves.push(planned);
         }
         self.prepare_new_host(planned);
@@ -263,7 +263,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Checks the moved services once all of them have started.
-    fn schedule_checks_of_moved(&mut self, open: &[Assignment<'a>]) {
+    fn schedule_moved_service_checks(&mut self, open: &[Assignment<'a>]) {
         let is_moved = |task: &Assignment<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
             return;
@@ -276,12 +276,12 @@ impl<'a> Scheduler<'a> {
 
     /// Takes from `tasks` those that start a service which runs on no host yet, and schedules them
     /// as one step. Tasks that wait for a move are left in `tasks`.
-    fn add_first_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
+    fn schedule_new_service_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
                 task.action == Action::Start
                     && !self.is_serving(task.service)
-                    && self.due_move(&[*task]).is_none()
+                    && self.first_blocking_move(&[*task]).is_none()
             })
             .collect();
         self.add_step(StageKind::Start, &starts);
@@ -289,7 +289,7 @@ impl<'a> Scheduler<'a> {
     }
 
     fn schedule_assignments(&mut self, mut tasks: Vec<Assignment<'a>>) {
-        self.add_first_starts(&mut tasks);
+        self.schedule_new_service_starts(&mut tasks);
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
 

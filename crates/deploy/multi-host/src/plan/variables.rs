@@ -47,7 +47,7 @@ pub(crate) fn check(
         });
     }
     for host in hosts {
-        problems.extend(host.label_problems(&unset_warnings(host, shell, references)));
+        problems.extend(host.label_problems(&unset_variable_warnings(host, shell, references)));
     }
     problems
 }
@@ -115,7 +115,7 @@ fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Pr
 
 /// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
 /// of a password after a `$`, which must not be printed.
-fn unset_warnings(
+fn unset_variable_warnings(
     host: &Host,
     shell: &Environment,
     references: &ComposeReferences,

@@ -127,7 +127,10 @@ impl<'a> VersionInputs<'a> {
         for (name, value) in self.image_variable_values() {
             if self.shell.get(name).is_some() {
                 wanted.insert(name, value.as_str());
-            } else if let Some(own) = self.value_of_this_commit(name).filter(|own| own != value) {
+            } else if let Some(own) = self
+                .value_deployed_with_commit(name)
+                .filter(|own| own != value)
+            {
                 wanted.insert(name, own);
                 stale.push((name, value));
             }
@@ -176,12 +179,12 @@ impl<'a> VersionInputs<'a> {
             "to roll it back{}, {fill_in}run",
             downgrade_note(&stateful)
         ));
-        Some(problem.run(self.rollback_command(wanted)))
+        Some(problem.with_command(self.rollback_command(wanted)))
     }
 
     /// Returns the value that `variable` had when this commit was last deployed. Returns
     /// [`UNKNOWN_VALUE_PLACEHOLDER`] if the hosts have values only from later commits.
-    fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
+    fn value_deployed_with_commit(&self, variable: &str) -> Option<&'a str> {
         let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
         let own = self.past_deploys().filter(|deploy| {
             !deploy.is_mismatched

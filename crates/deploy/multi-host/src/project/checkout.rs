@@ -11,16 +11,15 @@ use compose::files::{
     content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     git,
     names::OVERRIDE_HEADER,
-    relative_path,
+    prefix_error_with_path, relative_path,
     tree::{is_placeholder, is_within, walk_files},
-    with_path,
 };
 use problem::Problem;
 use sys::{files::user_file, text::format_list};
 
 use super::{
     references::{ComposeReferences, NameSource},
-    settings::{Settings, forwarding_alternative},
+    settings::{Settings, reserved_variable_advice},
     yaml::YAML_FILE_BYTES_MAX,
 };
 
@@ -39,7 +38,8 @@ pub struct Checkout {
 
 impl Checkout {
     pub fn open(file: &Path) -> io::Result<Self> {
-        let text = user_file::read(file, YAML_FILE_BYTES_MAX).map_err(with_path(file))?;
+        let text =
+            user_file::read(file, YAML_FILE_BYTES_MAX).map_err(prefix_error_with_path(file))?;
         let settings = Settings::parse(
             &file.file_name().unwrap_or_default().to_string_lossy(),
             &text,
@@ -166,7 +166,7 @@ impl Checkout {
         manifest.excluded.extend(
             self.ignored
                 .iter()
-                .filter(|path| !self.is_required(path))
+                .filter(|path| !self.is_ignored_path_required(path))
                 .cloned(),
         );
         Ok(manifest)
@@ -186,7 +186,7 @@ impl Checkout {
     }
 
     /// Reports files and variables that the user may expect on the hosts, but that are not sent.
-    pub fn report_omissions(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
+    pub fn unsent_input_problems(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
         let mut problems = Vec::new();
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
             Default::default()
@@ -230,7 +230,7 @@ impl Checkout {
         }
         let mut variables = Vec::new();
         for name in &self.references.shell_variables {
-            match forwarding_alternative(name) {
+            match reserved_variable_advice(name) {
                 Some(alternative) => problems.push(
                     Problem::warning(
                         "files",
@@ -257,7 +257,7 @@ impl Checkout {
     }
 
     /// Whether the Dockerfile of a service copies files at or below a path.
-    pub(crate) fn is_copied_by(&self, service: &str, path: &str) -> bool {
+    pub(crate) fn is_copied_by_dockerfile(&self, service: &str, path: &str) -> bool {
         let builds = self
             .references
             .builds
@@ -269,7 +269,7 @@ impl Checkout {
     }
 
     /// The paths in submodules and embedded repositories whose content is not in a manifest.
-    pub(crate) fn gaps_in_submodules(&self, manifest: &Manifest) -> io::Result<Vec<String>> {
+    pub(crate) fn missing_submodule_paths(&self, manifest: &Manifest) -> io::Result<Vec<String>> {
         let mut gaps = Vec::new();
         if self.tracked.is_empty() {
             return Ok(gaps);
@@ -315,7 +315,7 @@ impl Checkout {
 
     /// Whether a Git-ignored path must be uploaded because the project refers to it. This applies
     /// in a repository that tracks no files yet.
-    fn is_required(&self, ignored: &str) -> bool {
+    fn is_ignored_path_required(&self, ignored: &str) -> bool {
         let ComposeReferences { binds, builds, .. } = &self.references;
         let mounted = binds
             .iter()
@@ -330,7 +330,7 @@ impl Checkout {
 
     fn files_without_git(&self) -> io::Result<BTreeSet<String>> {
         let mut left_out = self.ignored.clone();
-        left_out.retain(|path| !self.is_required(path));
+        left_out.retain(|path| !self.is_ignored_path_required(path));
         self.files_in("", &left_out)
     }
 
@@ -372,7 +372,7 @@ impl Checkout {
             .root
             .join(path)
             .canonicalize()
-            .map_err(with_path(path.as_ref()))?;
+            .map_err(prefix_error_with_path(path.as_ref()))?;
         let name = |file: &Path| {
             Some(
                 format!("{path}/{}", relative_path(&real, file)?)
@@ -390,8 +390,11 @@ impl Checkout {
         let mut paths = BTreeSet::new();
         for file in walk_files(&real, is_wanted).take(UPLOAD_FILES_MAX + 1) {
             let (file, _) = file.map_err(with_exclude_hint)?;
-            let invalid =
-                || with_exclude_hint(with_path(&file)(io::Error::other("its name is not UTF-8")));
+            let invalid = || {
+                with_exclude_hint(prefix_error_with_path(&file)(io::Error::other(
+                    "its name is not UTF-8",
+                )))
+            };
             paths.insert(name(&file).ok_or_else(invalid)?);
         }
         if paths.len() > UPLOAD_FILES_MAX {

@@ -342,12 +342,12 @@ impl ComposeFileReader<'_> {
         let variables = &mut self.found.image_variables;
         variables.retain(|name, _| settings.environment.contains(name));
         for services in variables.values_mut() {
-            while let Some((heir, _)) = self
+            while let Some((derived, _)) = self
                 .extensions
                 .iter()
-                .find(|(heir, base)| services.contains(base) && !services.contains(heir))
+                .find(|(derived, base)| services.contains(base) && !services.contains(derived))
             {
-                services.insert(heir.clone());
+                services.insert(derived.clone());
             }
         }
     }

@@ -68,7 +68,7 @@ pub struct Settings {
 
 /// Returns the advice for a variable that may not be listed under `environment` in `sidecar.yaml`,
 /// or `None` if it may be listed.
-pub(super) fn forwarding_alternative(variable: &str) -> Option<&'static str> {
+pub(super) fn reserved_variable_advice(variable: &str) -> Option<&'static str> {
     match variable {
         "COMPOSE_PROJECT_NAME" => Some("set `name:` in sidecar.yaml"),
         "COMPOSE_FILE" => Some("set `files:` in sidecar.yaml"),
@@ -80,9 +80,9 @@ pub(super) fn forwarding_alternative(variable: &str) -> Option<&'static str> {
 }
 
 impl Settings {
-    pub fn parse(title: &str, text: &str) -> Self {
+    pub fn parse(file_name: &str, text: &str) -> Self {
         let mut settings = Self {
-            file_name: title.to_owned(),
+            file_name: file_name.to_owned(),
             text: text.to_owned(),
             ..Self::default()
         };
@@ -199,7 +199,7 @@ impl Settings {
                     "invalid entry for {name:?} under `environment`: list only variable names, \
                      and set the values in your shell"
                 )
-            } else if let Some(alternative) = forwarding_alternative(name) {
+            } else if let Some(alternative) = reserved_variable_advice(name) {
                 format!(
                     "{name} cannot be forwarded, because it would change how Docker runs on the \
                      hosts; remove it from `environment`, and {alternative}"
@@ -338,17 +338,17 @@ impl Settings {
 }
 
 /// Formats an error for an unknown key or service, with a suggestion if one is similar.
-pub fn unknown_name_message(kind: &str, word: &str, known: &[&str]) -> String {
-    if kind == "service" && word.contains([',', ' ']) {
+pub fn unknown_name_message(kind: &str, name: &str, known: &[&str]) -> String {
+    if kind == "service" && name.contains([',', ' ']) {
         return format!(
-            "unknown service {word:?}; in sidecar.yaml, write several services as a list such as \
+            "unknown service {name:?}; in sidecar.yaml, write several services as a list such as \
              [web, db]"
         );
     }
-    match similar_names(word, known).first() {
-        Some(meant) => format!("unknown {kind} {word:?}; did you mean {meant}?"),
+    match similar_names(name, known).first() {
+        Some(meant) => format!("unknown {kind} {name:?}; did you mean {meant}?"),
         None => format!(
-            "unknown {kind} {word:?}, expected one of: {}",
+            "unknown {kind} {name:?}, expected one of: {}",
             known.join(", ")
         ),
     }

@@ -145,7 +145,7 @@ services: {web: {<<: *app, ports: !reset []}}";
         .unwrap();
     let checkout = open(root.path());
     let omissions = checkout
-        .report_omissions(&checkout.build_manifest().unwrap())
+        .unsent_input_problems(&checkout.build_manifest().unwrap())
         .unwrap();
     assert_eq!(
         omissions[0].what,

@@ -33,7 +33,7 @@ pub(crate) struct LocalSource {
 impl LocalSource {
     /// Whether the source is a user's personal configuration, such as `~/.aws`. A host has its own,
     /// or needs none.
-    pub(crate) fn is_personal(&self) -> bool {
+    pub(crate) fn is_user_dotfile(&self) -> bool {
         self.display_name.starts_with("~/.")
     }
 }
@@ -121,7 +121,7 @@ impl Checkout {
 
     /// Returns the paths that a service's Dockerfile would copy in a local build, but that are not
     /// uploaded.
-    pub(crate) fn unsent_for_build(&self, service: &str, manifest: &Manifest) -> Vec<String> {
+    pub(crate) fn unsent_build_inputs(&self, service: &str, manifest: &Manifest) -> Vec<String> {
         let mut builds = self.references.builds.iter();
         let Some(build) =
             builds.rfind(|build| build.service == service && !build.copied.is_empty())
@@ -184,7 +184,7 @@ impl Checkout {
     /// Names the untracked files among these paths, for a message. Files in an included or ignored
     /// directory are grouped, and only counted if there are many. Without Git, other files are
     /// named only if they are secrets.
-    pub(crate) fn untracked_among(&self, paths: &[String]) -> Vec<String> {
+    pub(crate) fn describe_untracked_files(&self, paths: &[String]) -> Vec<String> {
         let (mut titles, mut counts) = (Vec::new(), BTreeMap::<&str, Vec<&String>>::new());
         for path in paths.iter().filter(|path| !self.tracked.contains(*path)) {
             let mut groups = self.settings.include.iter().chain(&self.ignored);

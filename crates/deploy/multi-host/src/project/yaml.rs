@@ -77,13 +77,13 @@ fn to_syntax_error(error: &yaml_serde::Error, source: &str) -> SyntaxError {
         line = None;
         let key = rest.split(" at line ").next().unwrap_or(rest);
         format!("the key {key} appears twice; merge the two entries")
-    } else if let Some((_, mistake)) = ERROR_HINTS.iter().find(|(part, _)| message.contains(part)) {
+    } else if let Some((_, hint)) = ERROR_HINTS.iter().find(|(part, _)| message.contains(part)) {
         // The parser notices an unclosed quote or bracket only on a later line. The last line
         // number in its message is where the item starts.
         if !message.contains("while parsing a block") {
             line = last_line_number(&message).or(line);
         }
-        (*mistake).to_owned()
+        (*hint).to_owned()
     } else {
         format!("invalid YAML: {message}")
     };

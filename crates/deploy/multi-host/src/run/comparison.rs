@@ -15,8 +15,8 @@ use sys::text::format_list;
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{Access, HostFiles, MountInput, ProtocolRevision, Request},
-    plan::{Host, UpOptions, inputs::find_origin},
+    messages::{HostFiles, MountAccess, MountInput, ProtocolRevision, Request},
+    plan::{Host, UpOptions, inputs::find_host_with_files},
     project::{Checkout, unsent::LocalSource},
     transport::Session,
 };
@@ -43,28 +43,29 @@ impl MountComparison<'_> {
                 let local = self.checkout.local_source(input);
                 let is_lacking =
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
-                let problem = match find_origin(&hosts.facts, index, input).filter(|_| is_lacking) {
-                    // Another host has these files, so this host either gets a copy or fails the
-                    // checks. Compare the local files with that other host's instead.
-                    Some((from, old)) => local.and_then(|local| {
-                        self.unsent_files_warning(
-                            &mut hosts.sessions[from],
-                            &hosts.facts,
-                            old,
-                            &local,
-                        )
-                    }),
-                    None => self
-                        .missing_mount_problem(&hosts.facts, input, local.as_ref(), host)
-                        .or_else(|| {
+                let problem =
+                    match find_host_with_files(&hosts.facts, index, input).filter(|_| is_lacking) {
+                        // Another host has these files, so this host either gets a copy or fails the
+                        // checks. Compare the local files with that other host's instead.
+                        Some((from, old)) => local.and_then(|local| {
                             self.unsent_files_warning(
-                                &mut hosts.sessions[index],
+                                &mut hosts.sessions[from],
                                 &hosts.facts,
-                                input,
-                                &local?,
+                                old,
+                                &local,
                             )
                         }),
-                };
+                        None => self
+                            .missing_mount_problem(&hosts.facts, input, local.as_ref(), host)
+                            .or_else(|| {
+                                self.unsent_files_warning(
+                                    &mut hosts.sessions[index],
+                                    &hosts.facts,
+                                    input,
+                                    &local?,
+                                )
+                            }),
+                    };
                 match input.project_path {
                     Some(_) => problems.extend(problem),
                     None => failed.extend(
@@ -102,18 +103,18 @@ impl MountComparison<'_> {
     /// Whether the service needs this mount's files: on the user's machine the source is a file or
     /// a non-empty directory other than a data directory. An empty directory on the host could not
     /// replace it.
-    fn is_required(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
+    fn needs_source_files(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
         local.is_some_and(
             |LocalSource {
-                 display_name: title,
+                 display_name: name,
                  path,
              }| {
                 let has_files = path
                     .read_dir()
                     .is_ok_and(|mut entries| entries.next().is_some());
                 path.is_file()
-                    || self.manifest.absent.contains(title)
-                    || (has_files && input.access != Access::Data)
+                    || self.manifest.absent.contains(name)
+                    || (has_files && input.access != MountAccess::Data)
             },
         )
     }
@@ -127,16 +128,16 @@ impl MountComparison<'_> {
         host: &Host,
     ) -> Option<Problem> {
         let (service, source) = (&input.mount.service, &input.mount.source);
-        let title = local.map_or_else(|| input.display_name(), |local| local.display_name.clone());
+        let name = local.map_or_else(|| input.display_name(), |local| local.display_name.clone());
         let is_empty = input.host_files == HostFiles::None && !input.is_sent;
         if let Some(previous) = input
             .previous_source
             .as_ref()
-            .filter(|_| title.starts_with('~') && (is_empty || input.access != Access::Data))
+            .filter(|_| name.starts_with('~') && (is_empty || input.access != MountAccess::Data))
         {
             let problem = Problem::failed(
                 PROBLEM_CATEGORY,
-                format!("{service} mounts {title}, which now means {source} instead of {previous}"),
+                format!("{service} mounts {name}, which now means {source} instead of {previous}"),
             )
             .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
             .fix("write the absolute path in the Compose file");
@@ -146,10 +147,10 @@ impl MountComparison<'_> {
                 problem.into_warning()
             });
         }
-        if !self.is_required(input, local) {
+        if !self.needs_source_files(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
-            let what = format!("{service} mounts {title}, which is missing or empty on the host");
-            return (is_new_gap && !is_filled_by_service(host, input)).then(|| {
+            let what = format!("{service} mounts {name}, which is missing or empty on the host");
+            return (is_new_gap && !is_inside_service_data_mount(host, input)).then(|| {
                 Problem::warning(PROBLEM_CATEGORY, what).fix(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
@@ -158,7 +159,7 @@ impl MountComparison<'_> {
         }
         let problem = Problem::failed(
             PROBLEM_CATEGORY,
-            format!("{service} mounts {title}, which is not uploaded"),
+            format!("{service} mounts {name}, which is not uploaded"),
         );
         if input.project_path.is_some() {
             let fix = format!(
@@ -167,7 +168,7 @@ impl MountComparison<'_> {
                 host.description.directory
             );
             let mut deletions = host.report.deletions.iter();
-            let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&title));
+            let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&name));
             return (input.is_missing || is_emptied).then(|| {
                 problem
                     .because("it is missing from your checkout, not tracked by Git, or excluded")
@@ -182,7 +183,7 @@ impl MountComparison<'_> {
             ));
         let may_work = !input.is_missing
             || already_runs_with_empty_mount(hosts, input)
-            || local.is_some_and(LocalSource::is_personal);
+            || local.is_some_and(LocalSource::is_user_dotfile);
         is_empty.then(|| {
             if may_work {
                 problem.into_warning()
@@ -203,10 +204,10 @@ impl MountComparison<'_> {
     ) -> Option<Problem> {
         // Do not warn about data that a container wrote, which is expected to differ between
         // machines.
-        let is_data = input.access == Access::Data;
+        let is_data = input.access == MountAccess::Data;
         let is_written =
             |other: &MountInput| other.is_written && other.display_name() == input.display_name();
-        if local.is_personal()
+        if local.is_user_dotfile()
             || (is_data && !input.is_sent && all_mount_inputs(hosts).any(is_written))
         {
             return None;
@@ -248,13 +249,13 @@ fn all_mount_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
 
 /// Whether the source of `input` is at or below a mount in which a service on this host stores
 /// files.
-fn is_filled_by_service(host: &Host, input: &MountInput) -> bool {
+fn is_inside_service_data_mount(host: &Host, input: &MountInput) -> bool {
     let mut written = host
         .report
         .inputs
         .iter()
-        .filter(|other| other.access == Access::Data);
-    input.access == Access::Data
+        .filter(|other| other.access == MountAccess::Data);
+    input.access == MountAccess::Data
         || written.any(|other| Path::new(&input.mount.source).starts_with(&other.mount.source))
 }
 
@@ -298,7 +299,7 @@ fn differing_files(
         id.zip(quick_content_id(&join_unless_empty(&local.path, file)))
             .is_some_and(|(theirs, own)| theirs != own)
     };
-    let title = |file| {
+    let name = |file| {
         join_unless_empty(Path::new(&local.display_name), file)
             .display()
             .to_string()
@@ -306,7 +307,7 @@ fn differing_files(
     files
         .iter()
         .zip(ids)
-        .filter_map(|(file, id)| differs(file, id).then(|| title(file)))
+        .filter_map(|(file, id)| differs(file, id).then(|| name(file)))
         .rev()
         .collect()
 }
@@ -331,11 +332,11 @@ pub(super) fn build_warnings(
         services.filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
     let mut warnings = Vec::new();
     for name in BTreeSet::from_iter(built.map(|service| &service.name)) {
-        let mut unsent = BTreeSet::from_iter(checkout.unsent_for_build(name, manifest));
+        let mut unsent = BTreeSet::from_iter(checkout.unsent_build_inputs(name, manifest));
         let dropped = hosts.iter().flat_map(|host| &host.report.dropped_includes);
         unsent.extend(
             dropped
-                .filter(|path| checkout.is_copied_by(name, path))
+                .filter(|path| checkout.is_copied_by_dockerfile(name, path))
                 .cloned(),
         );
         let unsent = format_list(unsent);

@@ -31,7 +31,9 @@ pub fn plan(
     checkout: &Checkout,
     removes_volumes: bool,
 ) -> Result<Vec<TeardownStep>, Error> {
-    hosts.problems.extend(name::conflict_with_shell(checkout));
+    hosts
+        .problems
+        .extend(name::shell_project_name_error(checkout));
     let project = &checkout.references.name;
     let outdated = hosts
         .facts
@@ -49,7 +51,7 @@ pub fn plan(
     );
     hosts
         .problems
-        .extend(name::conflict_with_hosts(checkout, &hosts.facts));
+        .extend(name::unrelated_project_error(checkout, &hosts.facts));
     let mut unreached: BTreeSet<_> = hosts
         .facts
         .iter()
@@ -77,7 +79,7 @@ pub fn plan(
 /// checkout's Compose file.
 fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
     let references = &checkout.references;
-    let refusal = |name: &String| {
+    let rejection = |name: &String| {
         let volume = VolumeFacts {
             name,
             is_own_anonymous: is_anonymous_volume(name),
@@ -99,7 +101,7 @@ fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
                 .fix("upgrade sidecar on the host, or leave out --volumes"),
         )
     };
-    host.teardown.volumes.iter().filter_map(refusal).collect()
+    host.teardown.volumes.iter().filter_map(rejection).collect()
 }
 
 pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, thread, time::Instant};
 
-use compose::files::{Manifest, content, git, with_path};
+use compose::files::{Manifest, content, git, prefix_error_with_path};
 use problem::{Error, Problem};
 use sys::text::{format_list, format_list_up_to, pluralize};
 
@@ -24,9 +24,9 @@ const PROBLEM_CATEGORY: &str = "files";
 
 /// Maximum number of deleted files that are listed.
 const LISTED_DELETIONS_MAX: usize = 50;
-/// Uploads below both this size and `PROGRESS_FILES_MIN` are too quick to need a progress line.
-const PROGRESS_BYTES_MIN: u64 = 1_000_000;
-const PROGRESS_FILES_MIN: usize = 1000;
+/// Uploads below both this size and `SHOW_PROGRESS_FILES_MIN` are too quick to need a progress line.
+const SHOW_PROGRESS_BYTES_MIN: u64 = 1_000_000;
+const SHOW_PROGRESS_FILES_MIN: usize = 1000;
 
 pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
     let reporter = hosts.reporter;
@@ -77,7 +77,7 @@ fn upload_missing_files(
         pluralize(lacking.len(), "file"),
         format_size(total)
     );
-    let is_shown = total >= PROGRESS_BYTES_MIN || lacking.len() >= PROGRESS_FILES_MIN;
+    let is_shown = total >= SHOW_PROGRESS_BYTES_MIN || lacking.len() >= SHOW_PROGRESS_FILES_MIN;
     let mut meter = ProgressMeter::new(reporter, &session.destination, PROBLEM_CATEGORY, total);
     if is_shown {
         meter.print_status(&format!("uploading {summary}"));
@@ -85,7 +85,7 @@ fn upload_missing_files(
     for path in &lacking {
         let mut file = content::open(&checkout.upload_source(path))?;
         let mut next = || {
-            let chunk = next_chunk(&mut file).map_err(with_path(path.as_ref()))?;
+            let chunk = next_chunk(&mut file).map_err(prefix_error_with_path(path.as_ref()))?;
             meter.add(chunk.len(), "uploaded");
             Ok(chunk)
         };
@@ -137,7 +137,7 @@ pub(super) fn incomplete_submodules(
     checkout: &Checkout,
     manifest: &Manifest,
 ) -> io::Result<Option<Problem>> {
-    let gaps = checkout.gaps_in_submodules(manifest)?;
+    let gaps = checkout.missing_submodule_paths(manifest)?;
     if gaps.is_empty() {
         return Ok(None);
     }
@@ -167,17 +167,17 @@ pub(super) fn incomplete_submodules(
 /// variables, and the files to delete.
 pub(super) fn print_untracked_changes(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
-        let print = |title: &str, names: &[String], limit| {
+        let print = |heading: &str, names: &[String], limit| {
             if !names.is_empty() {
                 (hosts.reporter.line)(
                     &host.destination,
-                    &format!("{title}: {}", format_list_up_to(names, limit)),
+                    &format!("{heading}: {}", format_list_up_to(names, limit)),
                 );
             }
         };
         print(
             "new or changed files outside Git",
-            &checkout.untracked_among(&host.received),
+            &checkout.describe_untracked_files(&host.received),
             usize::MAX,
         );
         print(

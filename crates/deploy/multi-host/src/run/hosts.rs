@@ -63,14 +63,14 @@ pub fn session_options(checkout: &Checkout) -> SessionOptions {
 }
 
 /// Returns the SSH destination that `word` names, with or without the user part.
-pub fn find_destination<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
+pub fn find_destination<'a>(checkout: &'a Checkout, name: &str) -> Result<&'a str, Error> {
     let all = destinations(&checkout.settings.hosts);
     let found = all
         .iter()
-        .find(|destination| **destination == word || destination.rsplit('@').next() == Some(word));
+        .find(|destination| **destination == name || destination.rsplit('@').next() == Some(name));
     found
         .copied()
-        .ok_or_else(|| Error::usage(unknown_name_message("host", word, &all)))
+        .ok_or_else(|| Error::usage(unknown_name_message("host", name, &all)))
 }
 
 fn destinations(hosts: &[(String, Vec<String>)]) -> Vec<&str> {
@@ -97,8 +97,8 @@ impl Hosts {
             hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
         }
         let mut listed = checkout.settings.hosts.clone();
-        for word in skip {
-            let skipped = find_destination(checkout, word)?;
+        for name in skip {
+            let skipped = find_destination(checkout, name)?;
             listed.retain(|(destination, _)| destination != skipped);
         }
         if listed.is_empty() {
@@ -122,7 +122,7 @@ impl Hosts {
                 Err(error) => hosts.problems.push(*error.problem),
             }
         }
-        hosts.collect_responses(&|_| true, &mut |host, answer| host.description = answer);
+        hosts.collect_responses(&|_| true, &mut |host, response| host.description = response);
         let directory =
             |host: &Host| (host.destination.clone(), host.description.directory.clone());
         hosts.directories = hosts.facts.iter().map(directory).collect();
@@ -133,9 +133,9 @@ impl Hosts {
     pub fn call_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
-        keep: &mut dyn FnMut(&mut Host, T),
+        store_response: &mut dyn FnMut(&mut Host, T),
     ) {
-        self.call_selected(&|_| true, request, keep);
+        self.call_selected(&|_| true, request, store_response);
     }
 
     /// Like [`Hosts::call_all`], for the hosts that are `selected`.
@@ -143,10 +143,10 @@ impl Hosts {
         &mut self,
         selected: &dyn Fn(&Host) -> bool,
         request: &dyn Fn(&Host) -> Request,
-        keep: &mut dyn FnMut(&mut Host, T),
+        store_response: &mut dyn FnMut(&mut Host, T),
     ) {
         self.send_to_selected(selected, request);
-        self.collect_responses(selected, keep);
+        self.collect_responses(selected, store_response);
     }
 
     pub(super) fn send_to_selected(
@@ -156,21 +156,21 @@ impl Hosts {
     ) {
         for (host, session) in self.facts.iter().zip(&self.sessions) {
             if selected(host) {
-                session.request(&request(host));
+                session.send_request(&request(host));
             }
         }
     }
 
     pub(super) fn collect_responses<T: DeserializeOwned>(
         &mut self,
-        answers: &dyn Fn(&Host) -> bool,
-        keep: &mut dyn FnMut(&mut Host, T),
+        will_respond: &dyn Fn(&Host) -> bool,
+        store_response: &mut dyn FnMut(&mut Host, T),
     ) {
         let all = self.facts.iter_mut().zip(&mut self.sessions);
         let outcomes = all
             .map(|(host, session)| {
-                if answers(host) {
-                    keep(host, session.read_response()?);
+                if will_respond(host) {
+                    store_response(host, session.read_response()?);
                     session.revision = host.description.revision;
                 }
                 Ok(())
@@ -191,7 +191,9 @@ impl Hosts {
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
         for (_, session) in order {
-            session.call::<bool>(&Request::Lock).map_err(with_host)?;
+            session
+                .call::<bool>(&Request::Lock)
+                .map_err(prefix_error_with_host)?;
         }
         // Describe the hosts again. Another run may have changed them since the login, even if this
         // run did not have to wait for a lock.
@@ -259,7 +261,7 @@ impl Drop for Hosts {
 }
 
 /// Prefixes a request's error with the name of its host.
-pub(super) fn with_host(mut error: Error) -> Error {
+pub(super) fn prefix_error_with_host(mut error: Error) -> Error {
     error.problem.what = format!("{}: {}", error.problem.part, error.problem.what);
     error
 }

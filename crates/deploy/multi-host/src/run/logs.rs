@@ -8,7 +8,7 @@ use crate::{
 
 /// Following stops after this many consecutive responses in which no host expects more output.
 /// Waiting for several bridges the gap during a `docker restart`.
-const IDLE_RESPONSES_MAX: usize = 4;
+const IDLE_LOG_POLLS_MAX: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.call_all(
@@ -25,7 +25,7 @@ pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
         compose_logs_request(host, project, selection, true)
     });
     let mut idle = 0;
-    while idle < IDLE_RESPONSES_MAX {
+    while idle < IDLE_LOG_POLLS_MAX {
         idle += 1;
         hosts.call_selected(
             &is_recent,

@@ -12,14 +12,14 @@ use crate::{
     messages::{DiskUsage, MountDigest, ProtocolRevision, Request},
     plan::{
         Move, UpOptions,
-        inputs::InputCopy,
-        moves::{MountLocation, Storage, Transfer, format_size},
+        inputs::MountInputCopy,
+        moves::{HostStorage, MountLocation, Transfer, format_size},
         rollback::FailedRun,
     },
     transport::{Session, frames::forward_stream},
 };
 
-impl Storage for Vec<Session> {
+impl HostStorage for Vec<Session> {
     fn measure(
         &mut self,
         MountLocation { host, mount }: MountLocation<'_>,
@@ -83,7 +83,7 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
 }
 
 /// Copies files that the service only reads, while it keeps running.
-pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), Error> {
+pub(super) fn copy_input(hosts: &mut Hosts, planned: &MountInputCopy) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
@@ -117,8 +117,8 @@ fn copy_between_hosts(
     reporter: Reporter,
 ) -> Result<(), Error> {
     let (source, total) = (&transfer.source, transfer.bytes);
-    from.request(&Request::Send(source.clone()));
-    to.request(&Request::Receive(transfer.target.clone()));
+    from.send_request(&Request::Send(source.clone()));
+    to.send_request(&Request::Receive(transfer.target.clone()));
     let name = &source.source;
     let mut meter = ProgressMeter::new(reporter, &from.destination, name, total);
     meter.print_status(&format!(

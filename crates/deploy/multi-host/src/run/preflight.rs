@@ -18,7 +18,7 @@ use crate::{
     name,
     plan::{
         Host, JoinPlan, Move, RunStep, UpOptions, data,
-        inputs::InputCopy,
+        inputs::MountInputCopy,
         membership, placement, schedule, variables,
         versions::{VersionComparison, VersionInputs},
     },
@@ -37,7 +37,7 @@ pub(super) struct PreflightResult {
 
 /// The copies and moves between hosts.
 pub(super) struct PlannedTransfers {
-    pub(super) copies: Vec<InputCopy>,
+    pub(super) copies: Vec<MountInputCopy>,
     pub(super) moves: Vec<Move>,
 }
 
@@ -59,7 +59,9 @@ pub(super) fn run_all(
 ) -> Result<PreflightResult, Error> {
     let (settings, project) = (&checkout.settings, &checkout.references.name);
     if settings.name.is_none() {
-        hosts.problems.extend(name::conflict_with_shell(checkout));
+        hosts
+            .problems
+            .extend(name::shell_project_name_error(checkout));
     }
     hosts.acquire_locks()?;
     let joining = membership::plan(&hosts.facts, &mut hosts.problems);
@@ -85,7 +87,9 @@ pub(super) fn run_all(
         hosts.problems.extend(outdated);
     }
     let manifest = checkout.build_manifest()?;
-    hosts.problems.extend(checkout.report_omissions(&manifest)?);
+    hosts
+        .problems
+        .extend(checkout.unsent_input_problems(&manifest)?);
     files::send_to_all(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
     request_reports(hosts, options, ProtocolRevision::default());
@@ -115,7 +119,7 @@ pub(super) fn run_all(
     for host in facts {
         problems.extend(host.label_problems(&files::unresolved_conflicts(host, checkout, options)));
     }
-    problems.extend(placement::check_empty_starts(facts, options));
+    problems.extend(placement::check_starts_without_data(facts, options));
     let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
     let comparison = MountComparison {
@@ -164,7 +168,7 @@ fn compare_versions(
         options,
         shell: &manifest.environment,
         image_variables,
-        is_behind: &|commit| git::is_behind(&checkout.root, commit),
+        is_behind: &|commit| git::is_head_behind(&checkout.root, commit),
     };
     run.compare_with_past_deploys()
 }

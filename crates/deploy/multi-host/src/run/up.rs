@@ -8,19 +8,19 @@ use compose::{
     rules::verification::VerificationScope,
 };
 use deploy_state::ProjectRevision;
-use problem::{Code, Error, Exit, Problem};
+use problem::{Error, Exit, Problem, ProblemCode};
 
 use super::{
-    hosts::{Hosts, with_host},
+    hosts::{Hosts, prefix_error_with_host},
     moves,
     preflight::{self, PreflightResult},
     verify,
 };
 use crate::{
-    messages::{HostWork, ProtocolRevision, Request},
+    messages::{PendingHostWork, ProtocolRevision, Request},
     plan::{
         JoinPlan, RunStep, UpOptions,
-        already_failing::AlreadyFailing,
+        already_failing::AlreadyFailingServices,
         moves::{check_data_paths, image_warnings},
         rollback::FailedRun,
         versions::VersionComparison,
@@ -57,7 +57,7 @@ pub fn prepare(
         for error in hosts
             .problems
             .iter_mut()
-            .filter(|error| error.code == Some(Code::BuildFailed))
+            .filter(|error| error.code == Some(ProblemCode::BuildFailed))
         {
             *error = error.clone().fix(warning.to_string());
         }
@@ -70,10 +70,10 @@ pub fn prepare(
     hosts.report_problems("no container was changed")?;
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts.problems.extend(image_warnings(planned, &hosts.facts));
-        let refusals = check_data_paths(planned, &hosts.facts).into_iter();
+        let failed_checks = check_data_paths(planned, &hosts.facts).into_iter();
         hosts
             .problems
-            .extend(refusals.map(|check| check.into_problem(&options.deploy)));
+            .extend(failed_checks.map(|check| check.into_problem(&options.deploy)));
     }
     hosts.report_problems("no container was changed")?;
     show_notes(hosts);
@@ -92,7 +92,7 @@ pub fn prepare(
 
 /// Prints each informational note once, for all hosts to which it applies.
 fn show_notes(hosts: &Hosts) {
-    let show = |text: &str, applies: &dyn Fn(&HostWork) -> bool| {
+    let show = |text: &str, applies: &dyn Fn(&PendingHostWork) -> bool| {
         let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
         hosts.reporter.note(
             &Vec::from_iter(concerned.map(|host| &*host.destination)).join(", "),
@@ -125,11 +125,11 @@ pub fn join(
     for number in 0..joining.joiners.len().max(1) {
         let line = hosts.sessions[inviter]
             .call(&Request::Invite)
-            .map_err(with_host)?;
+            .map_err(prefix_error_with_host)?;
         if let Some(&joiner) = joining.joiners.get(number) {
             hosts.sessions[joiner]
                 .call::<()>(&Request::Join(line))
-                .map_err(with_host)?;
+                .map_err(prefix_error_with_host)?;
         }
     }
     // Each host responds only once its restarted agent is ready.
@@ -158,7 +158,7 @@ pub fn run(
     options: &UpOptions,
 ) -> Result<(), Error> {
     verify::record_desired_state(hosts, revision)?;
-    let mut failing = AlreadyFailing::new(&verify::fetch_statuses(hosts)?, steps);
+    let mut failing = AlreadyFailingServices::new(&verify::fetch_statuses(hosts)?, steps);
     let deferred = run_steps(
         hosts,
         &failing.isolate_failing_services(steps),
@@ -178,8 +178,8 @@ pub fn run(
     );
     if let Err(error) = outcome {
         let statuses = verify::last_statuses(&hosts.facts);
-        if error.exit == Exit::Unhealthy && failing.are_others_deployed(&statuses) {
-            return Err(error.with_outcome("the other services were deployed"));
+        if error.exit == Exit::Unhealthy && failing.other_services_succeeded(&statuses) {
+            return Err(error.prepend_to_remedy("the other services were deployed"));
         }
         return Err(error);
     }
@@ -193,7 +193,7 @@ pub fn run(
 fn run_steps(
     hosts: &mut Hosts,
     steps: &[RunStep],
-    failing: &mut AlreadyFailing,
+    failing: &mut AlreadyFailingServices,
     options: &UpOptions,
 ) -> Result<Option<Error>, Error> {
     let mut deferred: Option<Error> = None;
@@ -223,7 +223,7 @@ fn run_steps(
             completed: &steps[..position],
             failed,
         };
-        return Err(error.with_outcome(&moves::roll_back(hosts, &run, options).join("; ")));
+        return Err(error.prepend_to_remedy(&moves::roll_back(hosts, &run, options).join("; ")));
     }
     Ok(deferred)
 }
@@ -263,8 +263,8 @@ fn verification_scope_before(step: &RunStep) -> Option<VerificationScope<'static
 fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<(), Error> {
     hosts.interruption.set_step(Some(step), &hosts.facts);
     let outcome = match step {
-        RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(with_host),
-        RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
+        RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(prefix_error_with_host),
+        RunStep::Move(planned) => moves::run(hosts, planned).map_err(prefix_error_with_host),
         RunStep::Release(stages) => {
             let requests = stages.iter().map(|(host, stage)| {
                 (
@@ -297,7 +297,7 @@ pub(super) fn request_in_parallel(
     requests: &[(usize, Request)],
 ) -> Result<(), Error> {
     for (host, request) in requests {
-        hosts.sessions[*host].request(request);
+        hosts.sessions[*host].send_request(request);
     }
     let mut errors = requests
         .iter()
@@ -305,5 +305,5 @@ pub(super) fn request_in_parallel(
     let first = errors.next();
     let others = errors.map(|error| *error.problem).collect();
     hosts.print_problems(others);
-    first.map_or(Ok(()), |error| Err(with_host(error)))
+    first.map_or(Ok(()), |error| Err(prefix_error_with_host(error)))
 }

@@ -11,7 +11,7 @@ use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
 use serde::de::DeserializeOwned;
 
-use super::hosts::{Hosts, with_host};
+use super::hosts::{Hosts, prefix_error_with_host};
 use crate::{
     messages::{ProtocolRevision, Request},
     plan::{Host, UpOptions},
@@ -30,7 +30,7 @@ pub(super) fn record_desired_state(
             .map(|host| host.description.name.clone())
             .collect(),
     };
-    ask_supporting_hosts(hosts, &request, |_, ()| {})
+    call_hosts_supporting_request(hosts, &request, |_, ()| {})
 }
 
 /// Waits until the services in `scope` run as they should on all hosts.
@@ -40,28 +40,28 @@ pub(super) fn wait_until_stable(
     options: &UpOptions,
 ) -> Result<(), Error> {
     let mut verification = Verification::new(scope, options.deploy.timeout);
-    let (began, mut awaited) = (Instant::now(), None);
+    let (began, mut waiting_for) = (Instant::now(), None);
     loop {
         let statuses = fetch_statuses(hosts)?;
-        let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
+        let Some(wait_reason) = verification.evaluate(&statuses, began.elapsed())? else {
             break;
         };
         let host = hosts
             .facts
             .iter()
-            .find(|host| host.description.name == doubt.status.host);
-        let host = host.map_or(&doubt.status.host, |host| &host.destination);
+            .find(|host| host.description.name == wait_reason.status.host);
+        let host = host.map_or(&wait_reason.status.host, |host| &host.destination);
         let subject = (
             host.clone(),
-            format!("{}: wait until it is stable", doubt.status.service),
+            format!("{}: wait until it is stable", wait_reason.status.service),
         );
-        if awaited.as_ref() != Some(&subject) {
-            (hosts.reporter.line)(host, &format!("… {}: {}", subject.1, doubt.reason));
-            awaited = Some(subject);
+        if waiting_for.as_ref() != Some(&subject) {
+            (hosts.reporter.line)(host, &format!("… {}: {}", subject.1, wait_reason.reason));
+            waiting_for = Some(subject);
         }
         thread::sleep(verification::VERIFY_INTERVAL);
     }
-    if let Some((host, action)) = awaited {
+    if let Some((host, action)) = waiting_for {
         hosts.reporter.step_done(&host, began, &action);
     }
     Ok(())
@@ -116,28 +116,30 @@ fn refresh_statuses(hosts: &mut Hosts) -> Result<(), Error> {
         .facts
         .iter_mut()
         .for_each(|host| host.statuses.clear());
-    ask_supporting_hosts(hosts, &Request::Compare, |host, statuses| {
+    call_hosts_supporting_request(hosts, &Request::Compare, |host, statuses| {
         host.statuses = statuses;
     })
 }
 
 /// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], it keeps a host that
 /// fails, since the steps refer to hosts by index.
-fn ask_supporting_hosts<T: DeserializeOwned>(
+fn call_hosts_supporting_request<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,
-    keep: impl Fn(&mut Host, T),
+    store_response: impl Fn(&mut Host, T),
 ) -> Result<(), Error> {
     let all = hosts.facts.iter_mut().zip(&mut hosts.sessions);
     let recent =
         Vec::from_iter(all.filter(|(_, session)| session.revision >= ProtocolRevision::V0_7));
     recent
         .iter()
-        .for_each(|(_, session)| session.request(request));
+        .for_each(|(_, session)| session.send_request(request));
     let mut outcome = Ok(());
     for (host, session) in recent {
-        let answered = session.read_response().map(|answer| keep(host, answer));
-        outcome = outcome.and(answered);
+        let host_outcome = session
+            .read_response()
+            .map(|response| store_response(host, response));
+        outcome = outcome.and(host_outcome);
     }
-    outcome.map_err(with_host)
+    outcome.map_err(prefix_error_with_host)
 }

@@ -97,7 +97,10 @@ fn moving_services<'a>(
 }
 
 /// Returns the pulled images of the services that come to this host or leave it.
-pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec<ServiceImage> {
+pub(super) async fn images_of_moving_services(
+    docker: &DockerClient,
+    plan: &Plan<'_>,
+) -> Vec<ServiceImage> {
     let mut images = Vec::new();
     for (name, container) in moving_services(plan) {
         let service = &plan.project.services[name];

@@ -7,7 +7,7 @@ use std::{
 
 use compose::{
     errors::DockerErrorContext as _,
-    files::{CopyState, UnfinishedCopy, relative_path, with_path},
+    files::{DataCopyState, UnfinishedDataCopy, prefix_error_with_path, relative_path},
 };
 use docker::{DockerClient, EngineError};
 use problem::Error;
@@ -44,7 +44,7 @@ impl ReceivedCopy {
         record_copy(
             deployment,
             &self.mount,
-            CopyState {
+            DataCopyState {
                 fingerprint,
                 is_changed,
             },
@@ -69,27 +69,27 @@ pub(super) fn measure_mount(
              it with :ro, or set `{name}: {{data: false}}` under `services` in sidecar.yaml"
         )));
     }
-    let mut extent = storage::measure_disk_usage(path)?;
+    let mut usage = storage::measure_disk_usage(path)?;
     let is_of_project = relative_path(&root, path)
         .is_some_and(|path| deployment.upload.has_only_project_files(&path));
-    extent.is_of_project = extent.has_data && is_of_project;
+    usage.is_of_project = usage.has_data && is_of_project;
     let mut left_by_move = directory.record.copy_state(&mount.source);
     left_by_move.take_if(|copy| fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
     let is_unused_copy = left_by_move.as_ref().is_some_and(|copy| !copy.is_changed);
     if is_of_project || is_unused_copy {
-        extent.has_data = false;
-        extent.free_bytes += extent.used_bytes;
-    } else if let Some(last_write) = extent.last_write {
+        usage.has_data = false;
+        usage.free_bytes += usage.used_bytes;
+    } else if let Some(last_write) = usage.last_write {
         let backup = Backup::new(mount, path, &deployment.home, last_write);
-        extent.backup_command = Some(backup.command_for_user());
+        usage.backup_command = Some(backup.command_for_user());
         if left_by_move.is_some() {
-            extent.has_data = false;
-            if extent.backup.insert(backup.plan()?).free_bytes.is_some() {
-                extent.free_bytes += extent.used_bytes;
+            usage.has_data = false;
+            if usage.backup.insert(backup.plan()?).free_bytes.is_some() {
+                usage.free_bytes += usage.used_bytes;
             }
         }
     }
-    Ok(extent)
+    Ok(usage)
 }
 
 pub(super) async fn receive_copy(
@@ -159,7 +159,7 @@ fn record_unused_copy(
     record_copy(
         deployment,
         mount,
-        CopyState {
+        DataCopyState {
             fingerprint: fingerprint.clone(),
             is_changed: false,
         },
@@ -167,9 +167,13 @@ fn record_unused_copy(
     Ok(fingerprint)
 }
 
-fn record_copy(deployment: &mut Deployment, mount: &DataMount, state: CopyState) -> io::Result<()> {
+fn record_copy(
+    deployment: &mut Deployment,
+    mount: &DataMount,
+    state: DataCopyState,
+) -> io::Result<()> {
     let mut directory = deployment.install()?;
-    let copy = UnfinishedCopy {
+    let copy = UnfinishedDataCopy {
         service: mount.service.clone(),
         source: mount.source.clone(),
     };
@@ -187,7 +191,7 @@ pub(super) async fn mount_host_path(
     if !mount.is_volume() {
         let path = Path::new(name);
         return if path.is_symlink() {
-            path.canonicalize().map_err(with_path(path))
+            path.canonicalize().map_err(prefix_error_with_path(path))
         } else {
             Ok(path.into())
         };

@@ -22,9 +22,9 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The services that this session has stopped.
 #[derive(Default)]
-pub(super) struct Departures(Vec<Departure>);
+pub(super) struct DepartingServices(Vec<DepartingService>);
 
-struct Departure {
+struct DepartingService {
     name: String,
     /// The service's name in the cluster.
     qualified: String,
@@ -33,18 +33,18 @@ struct Departure {
     /// Whether the service is stateful. False if only a configuration file moves with it; the
     /// cluster then records no home for it.
     is_stateful: bool,
-    home: HomeState,
+    home: HomeHandoverState,
 }
 
 #[derive(PartialEq, Eq)]
-enum HomeState {
+enum HomeHandoverState {
     ThisHost,
     /// The agent was asked to make this other host the home, and may have done so.
     Requested(String),
     Moved,
 }
 
-impl Departures {
+impl DepartingServices {
     pub(super) async fn stop(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
@@ -56,12 +56,12 @@ impl Departures {
         for name in names {
             let service = deployment.service(name)?;
             let own = running.iter().filter(|own| own.service == *name);
-            self.0.push(Departure {
+            self.0.push(DepartingService {
                 name: name.clone(),
                 qualified: service.qualified.clone(),
                 is_stateful: service.data != DataState::None,
                 containers: own.cloned().collect(),
-                home: HomeState::ThisHost,
+                home: HomeHandoverState::ThisHost,
             });
         }
         let warnings = containers::stop(&machine.docker, &running).await?;
@@ -78,17 +78,17 @@ impl Departures {
         for service in self
             .0
             .iter_mut()
-            .filter(|service| service.home == HomeState::ThisHost)
+            .filter(|service| service.home == HomeHandoverState::ThisHost)
         {
             if !service.is_stateful {
-                service.home = HomeState::Moved;
+                service.home = HomeHandoverState::Moved;
                 continue;
             }
-            service.home = HomeState::Requested(host.to_owned());
+            service.home = HomeHandoverState::Requested(host.to_owned());
             let change = agent
                 .choose_home(&service.qualified, host, HomeReason::Move, true)
                 .await?;
-            service.home = HomeState::Moved;
+            service.home = HomeHandoverState::Moved;
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
         }
         if !is_confirmed {
@@ -153,14 +153,14 @@ impl Departures {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
-                HomeState::ThisHost => false,
-                HomeState::Requested(host) => {
+                HomeHandoverState::ThisHost => false,
+                HomeHandoverState::Requested(host) => {
                     let homes = machine.agent.homes().await?;
                     homes
                         .for_service(&service.qualified)
                         .is_some_and(|home| home.host == host)
                 }
-                HomeState::Moved => true,
+                HomeHandoverState::Moved => true,
             };
             if !has_moved {
                 staying.extend(service.containers);

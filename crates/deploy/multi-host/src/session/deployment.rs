@@ -18,7 +18,7 @@ use compose::{
     },
     options::StageKind,
 };
-use deploy_state::{DeployEvent, DeployGoal, ProjectRevision};
+use deploy_state::{DeployEvent, DesiredDeployState, ProjectRevision};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     messages::{
-        HostDescription, HostFile, HostReport, HostWork, ImageHistory, Request, Service,
+        HostDescription, HostFile, HostReport, ImageHistory, PendingHostWork, Request, Service,
         SessionOptions, compat::StageRequest,
     },
     transport::{Frame, Inbox},
@@ -59,16 +59,16 @@ pub(super) struct Deployment {
     /// The services that the preflight check reported.
     services: Vec<Service>,
     is_override_outdated: bool,
-    pub(super) answers: OutputCache,
+    pub(super) compose_cache: OutputCache,
     /// The IDs of the containers to replace; see
     /// [`Stage::outdated`](compose::options::Stage::outdated).
     outdated: Option<BTreeSet<String>>,
     /// The state of the host and the cluster just before the check.
-    observation: Option<HostSnapshot>,
+    preflight_snapshot: Option<HostSnapshot>,
     /// Whether the check has found nothing to do on this host, and nothing has been done since.
     is_settled: bool,
     /// The desired state, held from the build until the deploy begins.
-    goal: Option<DeployGoal>,
+    desired_state: Option<DesiredDeployState>,
     /// Whether the agent has recorded the desired state.
     pub(super) is_tracked: bool,
     /// Whether the laptop has requested the image history. A laptop that does so also sends
@@ -80,7 +80,7 @@ pub(super) struct Deployment {
 
 impl Deployment {
     pub(super) fn receive(
-        opening: &SessionOptions,
+        session_options: &SessionOptions,
         host: &HostDescription,
         manifest: Manifest,
         inbox: &Inbox,
@@ -88,37 +88,37 @@ impl Deployment {
         // Include a hash of the host's name, because hosts may share a home directory, as with NFS.
         let name = format!(
             ".sidecar-up-{}-{:x}",
-            opening.project,
+            session_options.project,
             sys::fnv1a(host.name.bytes())
         );
-        let scratch = ScratchDirectory::create(Path::new(&opening.home).join(name))?;
+        let scratch = ScratchDirectory::create(Path::new(&session_options.home).join(name))?;
 
         let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
         let lacking = upload.missing_files();
         let paths: Vec<_> = lacking
             .iter()
-            .map(|entry| upload.offered_path(entry))
+            .map(|entry| upload.path_in_checkout(entry))
             .collect();
         Frame::from_message(&paths).write(&mut io::stdout())?;
         for entry in lacking {
             upload.receive_file(entry, &mut inbox.stream_reader())?;
         }
-        let view = upload.build_view()?;
+        let view = upload.build_preview_directory()?;
         upload
             .scratch
-            .mirror_directory(&upload.directory.root.join(&opening.base))?;
+            .mirror_directory(&upload.directory.root.join(&session_options.base))?;
         Ok(Self {
             preflight_child: None,
-            home: opening.home.clone().into(),
+            home: session_options.home.clone().into(),
             view,
             upload,
             services: Vec::new(),
             is_override_outdated: false,
-            answers: OutputCache::default(),
+            compose_cache: OutputCache::default(),
             outdated: None,
-            observation: None,
+            preflight_snapshot: None,
             is_settled: false,
-            goal: None,
+            desired_state: None,
             is_tracked: false,
             is_history_requested: false,
             rollout_mark: None,
@@ -134,15 +134,15 @@ impl Deployment {
         inbox: &Inbox,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
-        self.observation = HostSnapshot::take(machine).await;
+        self.preflight_snapshot = HostSnapshot::take(machine).await;
         self.upload.commit.clone_from(&request.commit);
-        let question = self.child_request(machine, request);
+        let request_frame = self.child_request(machine, request);
         let child = self.preflight_child.insert(spawn_deploy_child(
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
         inbox.terminate_on_close(child);
-        let mut report: HostReport = query_child(child, &question)?
+        let mut report: HostReport = query_child(child, &request_frame)?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         let chosen: Vec<_> = report
@@ -178,14 +178,14 @@ impl Deployment {
         Ok(report)
     }
 
-    pub(super) fn prepare_images(&mut self, inbox: &Inbox) -> Result<HostWork, Error> {
+    pub(super) fn prepare_images(&mut self, inbox: &Inbox) -> Result<PendingHostWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.copy_existing_files()?;
         }
         let mut child = self.preflight_child.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
-        let answer = query_child(&mut child, &Frame::from_message(&Request::Prepare));
+        let response = query_child(&mut child, &Frame::from_message(&Request::Prepare));
         inbox.wait(child)?;
         let PrepareResponse {
             work,
@@ -194,13 +194,13 @@ impl Deployment {
             answers,
             outdated,
             is_settled,
-        } = answer?
+        } = response?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         self.is_override_outdated = work.is_override_outdated;
-        self.goal = Some(goal);
+        self.desired_state = Some(goal);
         self.secrets = secrets;
-        self.answers = answers;
+        self.compose_cache = answers;
         self.outdated = Some(outdated);
         self.is_settled = is_settled;
         Ok(work)
@@ -213,8 +213,8 @@ impl Deployment {
     ) -> Frame {
         Frame::from_message(&ChildRequest {
             request,
-            answers: self.answers.clone(),
-            has_terminal: machine.opening.has_terminal,
+            answers: self.compose_cache.clone(),
+            has_terminal: machine.options.has_terminal,
         })
     }
 
@@ -234,17 +234,17 @@ impl Deployment {
         revision: ProjectRevision,
         hosts: Vec<String>,
     ) {
-        if let Some(goal) = self.goal.take() {
-            let (project, revision) = (&machine.opening.project, Some(revision));
+        if let Some(desired_state) = self.desired_state.take() {
+            let (project, revision) = (&machine.options.project, Some(revision));
             self.rollout_mark = lock::mark_rollout(project);
             self.is_tracked = machine
                 .agent
                 .begin_deploy(
                     project,
-                    DeployGoal {
+                    DesiredDeployState {
                         revision,
                         hosts,
-                        ..goal
+                        ..desired_state
                     },
                 )
                 .await;
@@ -331,9 +331,9 @@ impl Deployment {
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
         inbox.terminate_on_close(&child);
-        let answer = query_child(&mut child, &self.child_request(machine, request));
+        let response = query_child(&mut child, &self.child_request(machine, request));
         inbox.wait(child)?;
-        self.answers = answer?.into_message()?;
+        self.compose_cache = response?.into_message()?;
         self.outdated = outdated;
         Ok(())
     }
@@ -342,8 +342,8 @@ impl Deployment {
     /// neither the host nor the cluster has changed since.
     async fn still_has_nothing_to_do(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
-            && self.observation.is_some()
-            && self.observation == HostSnapshot::take(machine).await
+            && self.preflight_snapshot.is_some()
+            && self.preflight_snapshot == HostSnapshot::take(machine).await
     }
 
     pub(super) async fn finish(
@@ -361,9 +361,9 @@ impl Deployment {
         }
         self.install()?.apply_phase(DeployPhase::Success, None)?;
         if !self.is_history_requested {
-            history::record_for_legacy_client(&self.upload, &self.answers)?;
+            history::record_for_legacy_client(&self.upload, &self.compose_cache)?;
         }
-        let (agent, project) = (&machine.agent, &machine.opening.project);
+        let (agent, project) = (&machine.agent, &machine.options.project);
         if self.is_tracked {
             agent
                 .report_deploy_event(project, DeployEvent::Finished)
@@ -384,7 +384,7 @@ impl Deployment {
     ) {
         if self.is_tracked {
             let event = DeployEvent::Succeeded { covers_all_hosts };
-            let project = &machine.opening.project;
+            let project = &machine.options.project;
             machine.agent.report_deploy_event(project, event).await;
         }
     }
@@ -408,11 +408,11 @@ fn spawn_deploy_child(directory: &Path, scratch: Option<&Path>) -> io::Result<Ch
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }
 
-fn query_child(child: &mut Child, question: &Frame) -> io::Result<Frame> {
-    let answer = question
+fn query_child(child: &mut Child, request_frame: &Frame) -> io::Result<Frame> {
+    let response = request_frame
         .write(child.stdin.as_mut().expect("it is piped"))
         .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));
-    answer.map_err(|_| {
+    response.map_err(|_| {
         io::Error::other(
             "the deploy process on the host exited unexpectedly; run the command again",
         )

@@ -26,7 +26,7 @@ pub(super) const PROJECTS_DIRECTORY: &str = "sidecar-projects";
 pub(super) async fn describe_host(
     machine: &SessionContext<impl MemberAgent>,
 ) -> Result<HostDescription, Error> {
-    let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
+    let (options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
     let mut listed = engine::list_all_containers(docker).await?;
 
     let programs = listed
@@ -40,38 +40,38 @@ pub(super) async fn describe_host(
         ..HostDescription::default()
     };
     // Ignore errors: `logs` and `exec` are needed most when the agent is down.
-    let _ = fill_in_other_homes(&mut host.containers, &listed, agent).await;
-    if !opening.writes_files {
+    let _ = fill_in_remote_data_homes(&mut host.containers, &listed, agent).await;
+    if !options.writes_files {
         return Ok(host);
     }
-    listed.retain(|container| container.label(PROJECT_LABEL) == Some(&opening.project));
-    let store = PlacementStore::open(docker, &opening.project).await?;
+    listed.retain(|container| container.label(PROJECT_LABEL) == Some(&options.project));
+    let store = PlacementStore::open(docker, &options.project).await?;
     let placement = store.placement()?;
     let running = host
         .containers
         .iter()
-        .filter(|container| container.project == opening.project && container.is_running);
+        .filter(|container| container.project == options.project && container.is_running);
     host.services = match &placement {
         Some(placement) => placement.services.iter().cloned().collect(),
         None => running.map(|container| container.service.clone()).collect(),
     };
     if placement.is_none() && listed.is_empty() {
-        let filter = Filter::Label(&project_label(&opening.project));
+        let filter = Filter::Label(&project_label(&options.project));
         host.was_taken_down = !engine::list_volumes(docker, &[filter]).await?.is_empty();
-        host.unused_directory = unused_directory(opening);
+        host.unused_directory = find_leftover_project_directory(options);
     }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_placement = placement
         .as_ref()
         .and_then(|placement| placement.directory.as_deref());
     host.directory = project_directory(
-        opening,
+        options,
         of_placement.or_else(|| newest?.label(WORKING_DIRECTORY_LABEL)),
     )?
     .display()
     .to_string();
     match agent.describe_membership(&mut host).await {
-        Err(error) if opening.is_agent_optional && error.exit == Exit::Unreachable => {
+        Err(error) if options.is_agent_optional && error.exit == Exit::Unreachable => {
             host.name = sys::hostname();
         }
         outcome => outcome?,
@@ -94,7 +94,7 @@ fn summarize_container(container: &docker::Container, all: &[docker::Container])
         project: label(PROJECT_LABEL),
         service: label(SERVICE_LABEL),
         name: container.display_name().to_owned(),
-        image: if container.has_image_id() {
+        image: if container.is_image_listed_by_id() {
             docker::short_id(container.image().trim_start_matches("sha256:"))
         } else {
             container.image()
@@ -110,28 +110,32 @@ fn summarize_container(container: &docker::Container, all: &[docker::Container])
 /// Formats a published port. The host's IP address is omitted if the port is published on all
 /// addresses.
 fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
-    let public = port.public()?;
+    let public = port.host_port()?;
     let outer = match port.ip().parse::<IpAddr>() {
         Ok(address) if !address.is_unspecified() => SocketAddr::new(address, public).to_string(),
         _ => public.to_string(),
     };
-    Some(format!("{outer}->{}/{}", port.private(), port.kind()))
+    Some(format!(
+        "{outer}->{}/{}",
+        port.container_port(),
+        port.kind()
+    ))
 }
 
 /// Returns the project's directory. `present` is the recorded directory of the first Compose file,
 /// which may be on another machine, as with `DOCKER_HOST`.
-fn project_directory(opening: &SessionOptions, present: Option<&str>) -> Result<PathBuf, Error> {
+fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)
         .filter(|present| present.try_exists().unwrap_or(true))
     else {
-        return Ok(default_directory(opening));
+        return Ok(default_directory(options));
     };
     let root = present
         .ancestors()
-        .nth(Path::new(&opening.base).components().count());
+        .nth(Path::new(&options.base).components().count());
     let root = root
-        .filter(|root| root.join(&opening.base) == present)
+        .filter(|root| root.join(&options.base) == present)
         .ok_or_else(|| {
             Problem::failed(
                 "files",
@@ -139,7 +143,7 @@ fn project_directory(opening: &SessionOptions, present: Option<&str>) -> Result<
                     "the project runs in {} on the host, but your checkout has its Compose file \
                      in {}",
                     present.display(),
-                    opening.base
+                    options.base
                 ),
             )
             .fix(
@@ -152,19 +156,19 @@ fn project_directory(opening: &SessionOptions, present: Option<&str>) -> Result<
 
 /// Looks for the project's directory in the usual places, since Docker has no record of it after
 /// `docker compose down`.
-fn unused_directory(opening: &SessionOptions) -> Option<String> {
-    let parents = [&opening.home, "/srv", "/opt", "/var/www"].into_iter();
-    let mut candidates = parents.map(|parent| Path::new(parent).join(&opening.project));
+fn find_leftover_project_directory(options: &SessionOptions) -> Option<String> {
+    let parents = [&options.home, "/srv", "/opt", "/var/www"].into_iter();
+    let mut candidates = parents.map(|parent| Path::new(parent).join(&options.project));
     let found = candidates.find(|directory| {
         DEFAULT_COMPOSE_FILE_NAMES
             .iter()
-            .any(|name| directory.join(&opening.base).join(name).is_file())
+            .any(|name| directory.join(&options.base).join(name).is_file())
     })?;
     Some(found.display().to_string())
 }
 
-pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
-    [&opening.home, PROJECTS_DIRECTORY, &opening.project]
+pub(super) fn default_directory(options: &SessionOptions) -> PathBuf {
+    [&options.home, PROJECTS_DIRECTORY, &options.project]
         .iter()
         .collect()
 }
@@ -172,24 +176,24 @@ pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
 /// Fails if the upload would write into a directory above the project's Compose file that may hold
 /// other projects, such as `/srv`.
 pub(super) async fn check_project_root(
-    opening: &SessionOptions,
+    options: &SessionOptions,
     host: &HostDescription,
     manifest: &Manifest,
     docker: &DockerClient,
 ) -> Result<(), Error> {
     let root = Path::new(&host.directory);
-    if opening.base.is_empty() || root == default_directory(opening) {
+    if options.base.is_empty() || root == default_directory(options) {
         return Ok(());
     }
     let mut containers = engine::list_all_containers(docker).await?;
-    containers.retain(|container| container.label(PROJECT_LABEL) == Some(&opening.project));
+    containers.retain(|container| container.label(PROJECT_LABEL) == Some(&options.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
     let parent = ParentDirectory {
         root,
-        base: &opening.base,
+        base: &options.base,
         // If Git is missing or cannot read the repository, a `.git` entry counts as evidence of a
         // clone.
-        is_tracked: git::tracked_files_at(root, &opening.base)
+        is_tracked: git::tracked_files_at(root, &options.base)
             .map_or_else(|| root.join(".git").exists(), |files| !files.is_empty()),
         mounts: mounts.map(|mount| mount.source.into()).collect(),
     };
@@ -198,7 +202,7 @@ pub(super) async fn check_project_root(
         .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
-async fn fill_in_other_homes(
+async fn fill_in_remote_data_homes(
     containers: &mut [Container],
     listed: &[docker::Container],
     agent: &impl MemberAgent,

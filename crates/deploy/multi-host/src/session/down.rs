@@ -22,7 +22,7 @@ use problem::{Error, Problem};
 use super::{
     description::default_directory,
     machine::{MemberAgent, SessionContext},
-    removal::{Removal, VolumePolicy},
+    removal::{ProjectRemoval, VolumePolicy},
 };
 use crate::{
     messages::{HostDescription, SessionOptions, Teardown},
@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub(super) struct HostTeardown {
-    pub(super) removal: Removal,
+    pub(super) removal: ProjectRemoval,
     /// The deployed project's files; `None` if they are gone or unreadable.
     source: Option<ProjectSource>,
     removes_volumes: bool,
@@ -43,8 +43,8 @@ impl HostTeardown {
         removes_volumes: bool,
         of_checkout: Option<VolumeDeclarations>,
     ) -> Result<Self, Error> {
-        let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
-        let mut source = deployed_source(opening, host).await;
+        let (options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
+        let mut source = deployed_source(options, host).await;
         let project = source
             .as_mut()
             .map(|source| std::mem::take(&mut source.project))
@@ -55,7 +55,7 @@ impl HostTeardown {
             .map(|name| project.qualified_name(name))
             .collect();
         let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volumes(
-            opening,
+            options,
             host,
             source.is_ok().then_some(&project),
         )));
@@ -64,7 +64,7 @@ impl HostTeardown {
         } else {
             VolumePolicy::Keep
         };
-        let mut removal = Removal::plan(docker, &opening.project, project, volumes).await?;
+        let mut removal = ProjectRemoval::plan(docker, &options.project, project, volumes).await?;
         let teardown = &mut removal.teardown;
         if let Err(error) = &source
             && !(teardown.services.is_empty() && teardown.volumes.is_empty())
@@ -83,7 +83,7 @@ impl HostTeardown {
             services.contains(name)
                 || name
                     .split_once('/')
-                    .is_some_and(|(project, _)| project == opening.project)
+                    .is_some_and(|(project, _)| project == options.project)
         };
         if let Ok(all) = agent.instances().await {
             let running = all
@@ -124,14 +124,14 @@ impl HostTeardown {
             covers_all_hosts: true,
         };
         for event in [DeployEvent::Withdrawn, succeeded] {
-            let project = &machine.opening.project;
+            let project = &machine.options.project;
             machine.agent.report_deploy_event(project, event).await;
         }
         self.removal.finish().await?;
         let released = snapshots::unpin_images(&machine.docker).await;
         machine.console.warn_if_failed(released);
         if self.removes_volumes {
-            self.reset_placement(&machine.docker, &machine.opening)
+            self.reset_placement(&machine.docker, &machine.options)
                 .await?;
         }
         for service in &self.teardown().homes {
@@ -144,9 +144,9 @@ impl HostTeardown {
     async fn reset_placement(
         &self,
         docker: &DockerClient,
-        opening: &SessionOptions,
+        options: &SessionOptions,
     ) -> Result<(), Error> {
-        let store = PlacementStore::open(docker, &opening.project).await?;
+        let store = PlacementStore::open(docker, &options.project).await?;
         let in_file = self
             .source
             .as_ref()
@@ -167,12 +167,12 @@ impl HostTeardown {
             )?)?;
         }
         let is_default =
-            |directory: &String| Path::new(directory).starts_with(default_directory(opening));
+            |directory: &String| Path::new(directory).starts_with(default_directory(options));
         // Keep the stored placement while the project has a volume. Without it, other hosts would
         // mistake that volume for the current data of a project run by plain Compose.
         let has_volume = remaining
             .iter()
-            .any(|volume| volume.label(PROJECT_LABEL) == Some(&opening.project));
+            .any(|volume| volume.label(PROJECT_LABEL) == Some(&options.project));
         if !has_volume
             && placement.services.is_empty()
             && placement.directory.as_ref().is_none_or(is_default)
@@ -186,32 +186,32 @@ impl HostTeardown {
 
 /// Reads the project as it was last deployed. The laptop may have another version by now.
 async fn deployed_source(
-    opening: &SessionOptions,
+    options: &SessionOptions,
     host: &HostDescription,
 ) -> Result<ProjectSource, Error> {
-    env::set_current_dir(working_directory(opening, host))?;
-    ProjectSource::find(&Invocation::for_project(&opening.project)).await
+    env::set_current_dir(working_directory(options, host))?;
+    ProjectSource::find(&Invocation::for_project(&options.project)).await
 }
 
-fn working_directory(opening: &SessionOptions, host: &HostDescription) -> PathBuf {
+fn working_directory(options: &SessionOptions, host: &HostDescription) -> PathBuf {
     let root = Path::new(&host.directory);
     if root.join(STATE_DIRECTORY).exists() {
         root.to_owned()
     } else {
-        root.join(&opening.base)
+        root.join(&options.base)
     }
 }
 
 /// Reads the volumes that the deployed files declare. Compose's `project` has the exact names, but
 /// omits volumes that no service mounts, and is `None` if even one env file is missing.
 fn deployed_volumes(
-    opening: &SessionOptions,
+    options: &SessionOptions,
     host: &HostDescription,
     project: Option<&Project>,
 ) -> Option<VolumeDeclarations> {
-    let root = working_directory(opening, host);
+    let root = working_directory(options, host);
     let mut settings = Settings::default();
-    settings.name = Some(opening.project.clone());
+    settings.name = Some(options.project.clone());
     if let Ok(directory) = ProjectDirectory::open(&root) {
         settings.files = directory.record.manifest.files;
         settings.env_files = directory.record.manifest.env_files;

@@ -29,7 +29,7 @@ pub(super) async fn load_image_history(
         if !history.commits.contains_key(name) && history.deploys.is_empty() {
             let statuses = machine
                 .agent
-                .compare_with_desired_state(&machine.opening.project)
+                .compare_with_desired_state(&machine.options.project)
                 .await
                 .unwrap_or_default();
             let commit = statuses
@@ -51,7 +51,7 @@ pub(super) async fn load_image_history(
 /// host, so that all hosts agree.
 pub(super) fn record_success(
     upload: &Upload,
-    answers: &OutputCache,
+    compose_cache: &OutputCache,
     deploy: PastDeploy,
     is_complete: bool,
 ) -> io::Result<()> {
@@ -69,7 +69,7 @@ pub(super) fn record_success(
             .clone_from(&upload.directory.record.history.commits);
     }
     upload.store_variables(&mut directory.record);
-    directory.record.compose_answers = answers.to_stored();
+    directory.record.compose_answers = compose_cache.to_stored();
     directory.record.history.add_deploy(deploy);
     if is_complete {
         directory.record.history.forget_unlisted_variables();
@@ -79,12 +79,15 @@ pub(super) fn record_success(
 
 /// Records a successful deploy for a laptop older than version 0.8.0, which does not say which
 /// variables select images.
-pub(super) fn record_for_legacy_client(upload: &Upload, answers: &OutputCache) -> io::Result<()> {
+pub(super) fn record_for_legacy_client(
+    upload: &Upload,
+    compose_cache: &OutputCache,
+) -> io::Result<()> {
     let last = upload.directory.record.history.deploys.last();
     let deploy = PastDeploy {
         number: last.map_or(0, |last| last.number + 1),
         commit: upload.commit.clone(),
         ..PastDeploy::default()
     };
-    record_success(upload, answers, deploy, true)
+    record_success(upload, compose_cache, deploy, true)
 }

@@ -24,7 +24,7 @@ use compose::{
 };
 use docker::DockerClient;
 
-use crate::messages::{Access, DataMount, HostFiles, MountInput};
+use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
 
 /// Maximum number of entries of a mount that are read.
 const SCANNED_ENTRIES_MAX: usize = 10_000;
@@ -49,7 +49,7 @@ impl<'a> MountInspector<'a> {
         view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
         let view_prefix = scratch.join(VIEW_SUBDIRECTORY);
-        let installed = ProjectDirectory::open(&strip_view_prefix(&view_prefix, &view.root))?;
+        let installed = ProjectDirectory::open(&strip_mirror_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
             plan,
@@ -103,7 +103,7 @@ impl<'a> MountInspector<'a> {
                         self.inspect_path(&mut input, &mount.source);
                     }
                     Some(source @ MountSource::Volume(volume))
-                        if input.access == Access::ReadOnly =>
+                        if input.access == MountAccess::ReadOnly =>
                     {
                         input.mount.labels = plan.project.labels_of_volume(source);
                         self.inspect_volume(&mut input, volume).await;
@@ -114,7 +114,7 @@ impl<'a> MountInspector<'a> {
             }
             for grant in plan.project.secrets_and_configs(service) {
                 if let (Some(name), Some(file)) = (grant["name"].as_str(), grant["file"].as_str()) {
-                    let mut input = new(name, Access::ReadOnly);
+                    let mut input = new(name, MountAccess::ReadOnly);
                     self.inspect_path(&mut input, file);
                     inputs.push(input);
                 }
@@ -123,7 +123,7 @@ impl<'a> MountInspector<'a> {
         inputs
     }
 
-    fn classify_access(&self, name: &str, mount: &ServiceMount) -> Access {
+    fn classify_access(&self, name: &str, mount: &ServiceMount) -> MountAccess {
         let project = self.plan.project;
         let active = project
             .services
@@ -131,17 +131,17 @@ impl<'a> MountInspector<'a> {
             .filter(|(other, _)| self.plan.is_active(other));
         let mut writable = active.flat_map(|(_, other)| other.data_mounts());
         match mount.role {
-            MountRole::Data | MountRole::Logs => Access::Data,
+            MountRole::Data | MountRole::Logs => MountAccess::Data,
             MountRole::Config if project.services[name].data_label() != Some(false) => {
-                Access::Config
+                MountAccess::Config
             }
             MountRole::ReadOnly
                 if writable
                     .any(|other| !other.is_source && project.share_local_files(mount, other)) =>
             {
-                Access::Data
+                MountAccess::Data
             }
-            MountRole::Config | MountRole::ReadOnly | MountRole::System => Access::ReadOnly,
+            MountRole::Config | MountRole::ReadOnly | MountRole::System => MountAccess::ReadOnly,
         }
     }
 
@@ -159,7 +159,7 @@ impl<'a> MountInspector<'a> {
     }
 
     fn inspect_path(&self, input: &mut MountInput, declared: &str) {
-        let path = strip_view_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
+        let path = strip_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
         input.mount.source = path.display().to_string();
         input.project_path = relative_path(&self.installed.root, &path);
         let next = input
@@ -179,15 +179,15 @@ impl<'a> MountInspector<'a> {
         }
         input.host_files = match input.access {
             _ if input.is_missing || self.is_unfinished_copy(input) => HostFiles::None,
-            Access::Data => HostFiles::Unknown,
+            MountAccess::Data => HostFiles::Unknown,
             // This mount contains the whole project directory, and with it the files of all other
             // services.
             _ if self.installed.root.starts_with(&path) => HostFiles::Unknown,
-            Access::ReadOnly | Access::Config => self.host_files(&path, input.access),
+            MountAccess::ReadOnly | MountAccess::Config => self.host_files(&path, input.access),
         };
         let container = self.plan.last_container(&input.mount.service);
         if input.is_in_use
-            && input.access == Access::Config
+            && input.access == MountAccess::Config
             && let HostFiles::Some(_) = input.host_files
             && let Ok(file) = path.metadata()
             && file.is_file()
@@ -200,7 +200,8 @@ impl<'a> MountInspector<'a> {
             .and_then(|container| container.binds.get(&input.mount.target))
             .filter(|previous| {
                 resolve_symlinks(Path::new(previous)) != resolve_symlinks(&path)
-                    && self.host_files(Path::new(previous), Access::ReadOnly) != HostFiles::None
+                    && self.host_files(Path::new(previous), MountAccess::ReadOnly)
+                        != HostFiles::None
             });
         input.previous_source = previous.cloned();
     }
@@ -211,7 +212,7 @@ impl<'a> MountInspector<'a> {
             && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
     }
 
-    fn host_files(&self, path: &Path, access: Access) -> HostFiles {
+    fn host_files(&self, path: &Path, access: MountAccess) -> HostFiles {
         let (real, root) = (
             resolve_symlinks(path),
             resolve_symlinks(&self.installed.root),
@@ -221,9 +222,9 @@ impl<'a> MountInspector<'a> {
             let names = relative_path(&root, file)
                 .into_iter()
                 .chain(relative_path(&self.installed.root, &through_link));
-            names
-                .into_iter()
-                .any(|name| self.is_from_checkout(&name, access == Access::Config && file == real))
+            names.into_iter().any(|name| {
+                self.is_from_checkout(&name, access == MountAccess::Config && file == real)
+            })
         };
         let mut own = Vec::new();
         for entry in sample_data_entries(&real, SCANNED_ENTRIES_MAX) {
@@ -288,7 +289,7 @@ impl<'a> MountInspector<'a> {
     }
 }
 
-fn strip_view_prefix(prefix: &Path, path: &Path) -> PathBuf {
+fn strip_mirror_prefix(prefix: &Path, path: &Path) -> PathBuf {
     Path::new("/")
         .join(path.strip_prefix(prefix).unwrap_or(path))
         .components()

@@ -71,7 +71,7 @@ impl LogFollowers {
         project: &str,
         selection: LogSelection,
     ) -> Result<Self, Error> {
-        let events = docker.events_of_labelled(&project_label(project)).await;
+        let events = docker.watch_events_by_label(&project_label(project)).await;
         let mut followers = Self {
             project: project.to_owned(),
             selection,
@@ -126,7 +126,7 @@ impl LogFollowers {
             .values()
             .any(|log| matches!(log, LogState::Open(_)))
             || self.containers.iter().any(may_print)
-            || lock::has_rollout(&self.project))
+            || lock::is_rollout_in_progress(&self.project))
     }
 
     async fn refresh_containers(&mut self, docker: &DockerClient) -> Result<(), Error> {
@@ -251,12 +251,12 @@ impl LogLineFormatter {
         }
         self.latest = self.latest.max(Some(time));
         // Docker repeats the timestamp after every 16 KiB of a line.
-        let stamp = format!("{first} ");
-        let shown = if self.shows_times { &stamp } else { "" };
+        let timestamp = format!("{first} ");
+        let shown = if self.shows_times { &timestamp } else { "" };
         Some(format!(
             "{}{shown}{}\n",
             self.prefix,
-            rest.replace(&stamp, "")
+            rest.replace(&timestamp, "")
         ))
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use api_types::{Homes, Instance, Waited};
+use api_types::{Homes, Instance, WaitResponse};
 use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
-use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
+use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use docker::DockerClient;
 use problem::Error;
 
@@ -24,10 +24,10 @@ pub trait MemberAgent: Cluster {
     /// Whether a proxy has routed calls to a local instance.
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
     /// Records this host's desired state. Returns whether the agent did so; a failure is only
     /// printed.
-    async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
+    async fn begin_deploy(&self, project: &str, desired_state: DesiredDeployState) -> bool;
     /// Reports a deploy event after the deploy has begun. Errors are ignored, since the agent
     /// tolerates a lost event.
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
@@ -40,7 +40,7 @@ pub trait MemberAgent: Cluster {
 
 /// The options, Docker client, agent and console that all requests of a session share.
 pub(super) struct SessionContext<M> {
-    pub(super) opening: SessionOptions,
+    pub(super) options: SessionOptions,
     pub(super) docker: DockerClient,
     pub(super) agent: M,
     pub(super) console: Console,
@@ -49,7 +49,7 @@ pub(super) struct SessionContext<M> {
 impl<M> SessionContext<M> {
     /// The containers of some services, without stand-ins.
     pub(super) async fn containers(&self, names: &[String]) -> Result<Vec<LocalContainer>, Error> {
-        let mut containers = engine::containers(&self.docker, &self.opening.project).await?;
+        let mut containers = engine::containers(&self.docker, &self.options.project).await?;
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         Ok(containers)
     }

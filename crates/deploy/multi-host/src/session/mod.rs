@@ -42,7 +42,7 @@ use serde::Serialize;
 pub use self::deployment::ChildRequest;
 use self::{
     data::ReceivedCopy,
-    departure::Departures,
+    departure::DepartingServices,
     deployment::Deployment,
     down::HostTeardown,
     logs::LogFollowers,
@@ -63,7 +63,7 @@ use crate::{
 struct SessionState {
     description: HostDescription,
     deployment: Option<Deployment>,
-    departures: Departures,
+    departures: DepartingServices,
     received: Vec<ReceivedCopy>,
     probe: Option<StorageProbe>,
     down: Option<HostTeardown>,
@@ -72,25 +72,29 @@ struct SessionState {
 }
 
 /// Handles requests until the connection closes. `opening` is the command's encoded argument.
-pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Result<Exit, Error> {
+pub async fn run(
+    encoded_options: &str,
+    agent: impl MemberAgent,
+    console: Console,
+) -> Result<Exit, Error> {
     // Another session has delegated a single file operation to root.
-    if let Ok(operation) = sys::json::decode(opening) {
+    if let Ok(operation) = sys::json::decode(encoded_options) {
         compose::files::perform_operation(&operation, &mut io::stdin())?;
         return Ok(Exit::Ok);
     }
     let mut machine = SessionContext {
-        opening: SessionOptions::decode(opening)?,
+        options: SessionOptions::decode(encoded_options)?,
         docker: compose::engine::docker_client(),
         agent,
         console,
     };
-    let opened = privileges::describe_with_access(&mut machine).await;
-    if machine.opening.docker.is_empty() || machine.opening.marks_output {
+    let opened = privileges::describe_host_or_escalate(&mut machine).await;
+    if machine.options.docker.is_empty() || machine.options.marks_output {
         writeln!(io::stdout(), "\n{HELLO_PREFIX}{PROTOCOL_VERSION}")?;
     }
-    if !machine.opening.docker.is_empty() {
+    if !machine.options.docker.is_empty() {
         opened?;
-        let error = Command::new("docker").args(&machine.opening.docker).exec();
+        let error = Command::new("docker").args(&machine.options.docker).exec();
         return Err(Error::msg(format!("cannot run docker: {error}")));
     }
     reply(
@@ -108,11 +112,11 @@ pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Re
     };
     // Any other frame is the rest of a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
-        let answer = match frame.into_message() {
+        let response = match frame.into_message() {
             Ok(request) => state.handle_request(request, &machine, &inbox).await,
             Err(unknown) => Err(unknown),
         };
-        reply(&answer.unwrap_or_else(|error| Frame::from_error(&error)));
+        reply(&response.unwrap_or_else(|error| Frame::from_error(&error)));
     }
     state.departures.restart_unmoved_services(&machine).await?;
     Ok(Exit::Ok)
@@ -131,9 +135,12 @@ impl SessionState {
         machine: &SessionContext<impl MemberAgent>,
         inbox: &Inbox,
     ) -> Result<Frame, Error> {
-        let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
-        let (project, host, departures) =
-            (&opening.project, &self.description, &mut self.departures);
+        let (encoded_options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
+        let (project, host, departures) = (
+            &encoded_options.project,
+            &self.description,
+            &mut self.departures,
+        );
         let path_of = async |mount: &DataMount| data::mount_host_path(docker, mount).await;
         let too_early =
             || Error::msg("protocol error: the request came before the files or the teardown plan");
@@ -146,8 +153,9 @@ impl SessionState {
             }
             Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, inbox))),
             Request::Offer(manifest) => {
-                description::check_project_root(opening, host, &manifest, docker).await?;
-                self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
+                description::check_project_root(encoded_options, host, &manifest, docker).await?;
+                self.deployment =
+                    Some(Deployment::receive(encoded_options, host, manifest, inbox)?);
             }
             Request::Check(request) => {
                 return to_frame(
@@ -210,7 +218,7 @@ impl SessionState {
                 deployment.report_success(machine, covers_all_hosts).await;
                 history::record_success(
                     &deployment.upload,
-                    &deployment.answers,
+                    &deployment.compose_cache,
                     deploy,
                     is_complete,
                 )?;
@@ -221,9 +229,9 @@ impl SessionState {
             }
             Request::Receive(mount) => {
                 let received = data::receive_copy(machine, deployment?, mount, inbox).await?;
-                let answer = Frame::from_message(&received.checksum);
+                let response = Frame::from_message(&received.checksum);
                 self.received.push(received);
-                return Ok(answer);
+                return Ok(response);
             }
             Request::MoveHome(host) => departures.move_home(&host, agent).await?,
             Request::CreateProbe(mount) => {
@@ -270,7 +278,7 @@ impl SessionState {
 
     /// Waits for the project's lock, and returns whether another run held it.
     fn acquire_lock(&mut self, machine: &SessionContext<impl MemberAgent>, inbox: &Inbox) -> bool {
-        let (name, mut has_waited) = (lock::lock_name("up", &machine.opening.project), false);
+        let (name, mut has_waited) = (lock::lock_name("up", &machine.options.project), false);
         while !inbox.is_closed() {
             if let Ok(lock) = lock::try_lock(&name) {
                 self.lock = lock;
@@ -286,6 +294,6 @@ impl SessionState {
     }
 }
 
-fn to_frame(answer: Result<impl Serialize, impl Into<Error>>) -> Result<Frame, Error> {
-    Ok(Frame::from_message(&answer.map_err(Into::into)?))
+fn to_frame(response: Result<impl Serialize, impl Into<Error>>) -> Result<Frame, Error> {
+    Ok(Frame::from_message(&response.map_err(Into::into)?))
 }

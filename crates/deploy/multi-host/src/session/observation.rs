@@ -20,7 +20,7 @@ pub(super) struct HostSnapshot {
 impl HostSnapshot {
     /// Captures the current state. Returns `None` if Docker or the agent does not respond.
     pub(super) async fn take(machine: &SessionContext<impl MemberAgent>) -> Option<Self> {
-        let label = project_label(&machine.opening.project);
+        let label = project_label(&machine.options.project);
         let containers = machine.docker.list_labelled(&label).await.ok()?;
         let instances = machine.agent.instances().await.ok()?;
         let homes = machine.agent.homes().await.ok()?;

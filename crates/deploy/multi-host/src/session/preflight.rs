@@ -12,16 +12,16 @@ use compose::{
     image_check,
     invocation::Invocation,
     notes,
-    override_file::renewal::renew_stand_ins,
+    override_file::renewal::mark_stand_ins_for_recreation,
     preparation::{Cluster, PlanInputs, ProjectSource},
 };
-use deploy_state::DeployGoal;
+use deploy_state::DesiredDeployState;
 use problem::{Error, Exit};
 use serde::{Deserialize, Serialize};
 
 use super::{containers, inputs::MountInspector, preview, report};
 use crate::{
-    messages::{HostReport, HostWork, Request},
+    messages::{HostReport, PendingHostWork, Request},
     name,
     transport::Frame,
 };
@@ -29,8 +29,8 @@ use crate::{
 /// The child's second response, after the build. Only `work` is sent on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PrepareResponse {
-    pub(super) work: HostWork,
-    pub(super) goal: DeployGoal,
+    pub(super) work: PendingHostWork,
+    pub(super) goal: DesiredDeployState,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
     pub(super) answers: OutputCache,
@@ -62,8 +62,11 @@ pub async fn run(
         preview::check_build_contexts(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
-    let other_name =
-        name::conflict_on_host(&directory.root, &directory.record.manifest, reads_override);
+    let other_name = name::host_project_name_warning(
+        &directory.root,
+        &directory.record.manifest,
+        reads_override,
+    );
     let files = source.files.file_names();
     let found = source
         .files
@@ -105,11 +108,11 @@ pub async fn run(
         .into_iter()
         .chain(other_name)
         .chain(other_files)
-        .chain(deployed.filter_map(|name| notes::lost_values_warning(&plan, name)));
+        .chain(deployed.filter_map(|name| notes::lost_settings_warning(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
     record_forced_copies(&mut plan);
-    renew_stand_ins(&mut plan, options.renew_stand_ins);
-    let (draft, meant) = facts.draft_override_file(&mut plan).await?;
+    mark_stand_ins_for_recreation(&mut plan, options.renew_stand_ins);
+    let (draft, meant) = facts.write_draft_override_file(&mut plan).await?;
     send_response(&Frame::from_message(&HostReport {
         mounts,
         failed_checks,
@@ -142,11 +145,11 @@ pub async fn run(
         outdated.remove(&container.id);
     }
     let steps = release.plan_steps(&mut changes);
-    let goal = release.desired_state(&steps, &changes, named);
+    let desired_state = release.desired_state(&steps, &changes, named);
     let mut work = report::host_work(&release, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
-    work.images = containers::moving_images(&facts.source.docker, &plan).await;
+    work.images = containers::images_of_moving_services(&facts.source.docker, &plan).await;
     work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
     work.stops = release.stop_first_services(&steps);
@@ -159,11 +162,11 @@ pub async fn run(
     work.notes = notes.routine;
     let prepared = PrepareResponse {
         work,
-        goal,
+        goal: desired_state,
         secrets,
-        answers: invocation.answers.borrow().clone(),
+        answers: invocation.compose_cache.borrow().clone(),
         outdated: changes.outdated,
-        is_settled: !has_work && facts.is_committed(plan, &override_text),
+        is_settled: !has_work && facts.is_plan_already_applied(plan, &override_text),
     };
     send_response(&Frame::from_message(&prepared))?;
     Ok(Exit::Ok)

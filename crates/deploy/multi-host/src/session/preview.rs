@@ -33,7 +33,7 @@ pub(super) fn replace_with_preview(
     rewrite_view_paths(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
-    let mounts = project.mounts_in(directory);
+    let mounts = project.mounts_in_project_directory(directory);
     let viewed = std::mem::replace(project, Project::parse(&document).map_err(Error::msg)?);
     project.has_explicit_name = viewed.has_explicit_name;
     project.confidential_values = viewed.confidential_values;

@@ -19,24 +19,24 @@ use crate::messages::HostDescription;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// Describes the host. If the user lacks a needed privilege, re-executes the session as root.
-pub(super) async fn describe_with_access(
+pub(super) async fn describe_host_or_escalate(
     machine: &mut SessionContext<impl MemberAgent>,
 ) -> Result<HostDescription, Error> {
-    let opening = &mut machine.opening;
-    if opening.home.is_empty() {
+    let options = &mut machine.options;
+    if options.home.is_empty() {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
-        opening.home = home
+        options.home = home
             .ok_or_else(|| Problem::failed("up", "the SSH user has no home directory"))?
             .display()
             .to_string();
     }
-    let (described, opening) = (describe_host(machine).await, &machine.opening);
+    let (described, options) = (describe_host(machine).await, &machine.options);
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
-        _ if opening.needs_root => "to move data",
+        _ if options.needs_root => "to move data",
         Err(_) if is_write_denied(Path::new(DOCKER_SOCKET)) => "to use Docker",
         Ok(host)
-            if opening.writes_files
+            if options.writes_files
                 && is_write_denied(&Path::new(&host.directory).join(STATE_DIRECTORY)) =>
         {
             "to write to the project's directory"
@@ -45,7 +45,7 @@ pub(super) async fn describe_with_access(
     };
     require_sudo(purpose)?;
     Err(sudo_self_command()?
-        .args(["session", &opening.encode()])
+        .args(["session", &options.encode()])
         .exec()
         .into())
 }

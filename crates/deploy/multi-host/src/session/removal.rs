@@ -43,7 +43,7 @@ pub(super) enum VolumePolicy<'a> {
 
 /// The planned removal of a project's containers, networks and volumes.
 #[derive(Debug)]
-pub(super) struct Removal {
+pub(super) struct ProjectRemoval {
     docker: DockerClient,
     name: String,
     /// The deployed project; empty if its Compose file is unreadable.
@@ -56,7 +56,7 @@ pub(super) struct Removal {
     pub teardown: Teardown,
 }
 
-impl Removal {
+impl ProjectRemoval {
     /// Finds what to remove, and changes nothing.
     pub(super) async fn plan(
         docker: &DockerClient,
@@ -353,7 +353,7 @@ fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
         KeepReason::UsedBy(user) => warning(&format!("the container {user} uses it")),
         KeepReason::Undeclared => warning("no readable Compose file declares it")
             .fix("if you no longer need it, run this on the host")
-            .run(format!("docker volume rm {}", shell_quote(name))),
+            .with_command(format!("docker volume rm {}", shell_quote(name))),
     }
 }
 

@@ -9,7 +9,7 @@ use compose::{
 };
 use docker::is_for_logs_or_sockets;
 
-use crate::messages::{self, HostReport, HostWork, Service};
+use crate::messages::{self, HostReport, PendingHostWork, Service};
 
 pub(super) fn from_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
@@ -76,10 +76,14 @@ pub(super) fn service_with_dependencies(project: &Project, name: &str) -> Servic
     }
 }
 
-fn other_services(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+fn other_services(
+    project: &Project,
+    name: &str,
+    is_selected: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let names = project.services.keys();
     names
-        .filter(|other| *other != name && is_meant(other))
+        .filter(|other| *other != name && is_selected(other))
         .cloned()
         .collect()
 }
@@ -122,15 +126,15 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
     found.into_iter().map(data_mount).collect()
 }
 
-pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
+pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> PendingHostWork {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
-        || !release.plan.resumed_containers().is_empty();
-    let mut work = HostWork {
+        || !release.plan.restart_policies_to_restore().is_empty();
+    let mut work = PendingHostWork {
         has_more,
         is_override_outdated: placement.sets_name != previous.sets_name,
-        ..HostWork::default()
+        ..PendingHostWork::default()
     };
     // If this deploy stops an orphan to make way for a renamed service, count the start as a
     // replacement, because the orphan must be restored if the new service fails.

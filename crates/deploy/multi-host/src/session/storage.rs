@@ -14,9 +14,9 @@ use std::{
 };
 
 use compose::files::{
-    content::{self, add_to_hash, make_directory},
+    content::{self, add_to_hash, create_world_readable_directory},
+    prefix_error_with_path,
     tree::{walk, walk_files},
-    with_path,
 };
 use data_encoding::HEXLOWER;
 use problem::Error;
@@ -49,22 +49,22 @@ pub(super) fn measure_disk_usage(path: &Path) -> io::Result<DiskUsage> {
             "--move-data needs GNU tar; install it on the host",
         ));
     }
-    let mut extent = DiskUsage {
+    let mut usage = DiskUsage {
         free_bytes: free_bytes(path)?,
         ..DiskUsage::default()
     };
-    if path.try_exists().map_err(with_path(path))? {
+    if path.try_exists().map_err(prefix_error_with_path(path))? {
         // Count every file, even placeholders such as `.gitkeep`, since a move replaces them all.
         for entry in walk(path, |_| true) {
             let (_, metadata) = entry?;
             if !metadata.is_dir() {
-                extent.has_data = true;
-                extent.last_write = extent.last_write.max(Some(metadata.mtime()));
+                usage.has_data = true;
+                usage.last_write = usage.last_write.max(Some(metadata.mtime()));
             }
-            extent.used_bytes += metadata.blocks() * 512;
+            usage.used_bytes += metadata.blocks() * 512;
         }
     }
-    Ok(extent)
+    Ok(usage)
 }
 
 /// The free space on the disk of a path, which need not exist.
@@ -73,7 +73,8 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
         .ancestors()
         .find(|above| above.exists())
         .unwrap_or(path);
-    let disk = rustix::fs::statvfs(existing).map_err(|error| with_path(path)(error.into()))?;
+    let disk = rustix::fs::statvfs(existing)
+        .map_err(|error| prefix_error_with_path(path)(error.into()))?;
     Ok(disk.f_bavail * disk.f_frsize)
 }
 
@@ -110,14 +111,14 @@ impl StorageProbe {
             UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()
         );
         let file = Self::path(mount, &name);
-        File::create_new(&file).map_err(with_path(&file))?;
+        File::create_new(&file).map_err(prefix_error_with_path(&file))?;
         Ok(Self { name, file })
     }
 
     pub(super) fn exists(mount: &Path, name: &str) -> io::Result<bool> {
         Self::path(mount, name)
             .try_exists()
-            .map_err(with_path(mount))
+            .map_err(prefix_error_with_path(mount))
     }
 
     fn path(mount: &Path, name: &str) -> PathBuf {
@@ -146,7 +147,7 @@ pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> 
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(with_path(path))?;
+        .map_err(prefix_error_with_path(path))?;
     inbox.terminate_on_close(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
     let outcome = forward_stream(
@@ -162,16 +163,20 @@ pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> 
 /// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
 /// checksum.
 pub(super) fn receive_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
-    make_directory(path.parent().unwrap_or(path))?;
+    create_world_readable_directory(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
-        let entry = entry.map_err(with_path(path))?;
-        let remove = if entry.file_type().map_err(with_path(path))?.is_dir() {
+        let entry = entry.map_err(prefix_error_with_path(path))?;
+        let remove = if entry
+            .file_type()
+            .map_err(prefix_error_with_path(path))?
+            .is_dir()
+        {
             fs::remove_dir_all
         } else {
             fs::remove_file
         };
-        remove(entry.path()).map_err(with_path(path))?;
+        remove(entry.path()).map_err(prefix_error_with_path(path))?;
     }
     let mut tar = tar_command(
         path,
@@ -186,14 +191,14 @@ pub(super) fn receive_archive(path: &Path, inbox: &Inbox) -> Result<String, Erro
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
-        .map_err(with_path(path))?;
+        .map_err(prefix_error_with_path(path))?;
     inbox.terminate_on_close(&tar);
     let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"), path);
     wait_for_tar(tar, inbox, path)?;
     outcome?;
     File::open(path)
         .and_then(|file| Ok(rustix::fs::syncfs(file)?))
-        .map_err(with_path(path))?;
+        .map_err(prefix_error_with_path(path))?;
     Ok(checksum(path)?)
 }
 
@@ -248,7 +253,7 @@ fn checksum(root: &Path) -> io::Result<String> {
         }
         if metadata.is_file() || metadata.is_symlink() {
             hash.update(&metadata.len().to_be_bytes());
-            add_to_hash(&mut hash, content::open(path)?).map_err(with_path(path))?;
+            add_to_hash(&mut hash, content::open(path)?).map_err(prefix_error_with_path(path))?;
         }
     }
     Ok(HEXLOWER.encode(hash.finish().as_ref()))

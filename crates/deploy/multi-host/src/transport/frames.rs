@@ -126,9 +126,9 @@ impl SessionOptions {
         BASE64URL_NOPAD.encode(json::encode_text(self).as_bytes())
     }
 
-    pub fn decode(word: &str) -> Result<Self, Error> {
+    pub fn decode(encoded: &str) -> Result<Self, Error> {
         let bytes = BASE64URL_NOPAD
-            .decode(word.as_bytes())
+            .decode(encoded.as_bytes())
             .map_err(|_| protocol_error())?;
         Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).into_message()
     }
@@ -152,10 +152,10 @@ mod tests {
     proptest! {
         #[test]
         fn opening_is_one_plain_word_for_any_shell(docker: Vec<String>) {
-            let word = SessionOptions { docker: docker.clone(), ..SessionOptions::default() }.encode();
-            prop_assert_eq!(&problem::shell_quote(&word), &word);
-            prop_assert!(!word.starts_with('-'));
-            prop_assert_eq!(SessionOptions::decode(&word).unwrap().docker, docker);
+            let encoded = SessionOptions { docker: docker.clone(), ..SessionOptions::default() }.encode();
+            prop_assert_eq!(&problem::shell_quote(&encoded), &encoded);
+            prop_assert!(!encoded.starts_with('-'));
+            prop_assert_eq!(SessionOptions::decode(&encoded).unwrap().docker, docker);
         }
 
         #[test]

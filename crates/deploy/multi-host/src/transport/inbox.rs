@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-use compose::files::with_path;
+use compose::files::prefix_error_with_path;
 use problem::Error;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -48,7 +48,7 @@ struct InboxState {
 }
 
 impl InboxState {
-    fn interrupt_if_closed(&self) {
+    fn terminate_child_if_closed(&self) {
         if let Some(child) = self.child.filter(|_| self.is_closed) {
             // The child may have exited already.
             let _ = kill_process(child, Signal::TERM);
@@ -65,7 +65,7 @@ impl Inbox {
             forward_stdin_frames(&sender);
             let mut state = lock(&shared);
             state.is_closed = true;
-            state.interrupt_if_closed();
+            state.terminate_child_if_closed();
         });
         Self { frames, state }
     }
@@ -82,7 +82,8 @@ impl Inbox {
     /// Copies one incoming stream to `sink`. `path` is only used in write errors.
     pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
         for chunk in self.chunks() {
-            sink.write_all(&chunk?).map_err(with_path(path))?;
+            sink.write_all(&chunk?)
+                .map_err(prefix_error_with_path(path))?;
         }
         Ok(())
     }
@@ -110,7 +111,7 @@ impl Inbox {
     pub fn terminate_on_close(&self, child: &Child) {
         let mut state = lock(&self.state);
         state.child = Some(Pid::from_child(child));
-        state.interrupt_if_closed();
+        state.terminate_child_if_closed();
     }
 
     pub fn wait(&self, mut child: Child) -> io::Result<ExitStatus> {

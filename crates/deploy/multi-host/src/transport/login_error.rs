@@ -48,11 +48,11 @@ fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
                  intercepting the connection",
             )
             .fix("only if you expected the change, remove the old key and accept the new one")
-            .run(format!("ssh-keygen -R {} && {login}", shell_quote(name)))
+            .with_command(format!("ssh-keygen -R {} && {login}", shell_quote(name)))
     } else if stderr.contains("Host key verification failed") {
         problem
             .fix("log in once to check the host's fingerprint and add it to ~/.ssh/known_hosts")
-            .run(login)
+            .with_command(login)
     } else if stderr.contains("Permission denied (")
         || stderr.contains("Too many authentication failures")
     {
@@ -61,7 +61,7 @@ fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
                 "check the user name in sidecar.yaml (USER@HOST), and that your SSH key is loaded \
                  and in that user's authorized_keys; test it with",
             )
-            .run(login)
+            .with_command(login)
     } else if is_unresolved {
         problem.fix(format!(
             "check the host's name in sidecar.yaml and ~/.ssh/config; if the host no longer \
@@ -83,7 +83,7 @@ fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
     } else {
         problem
             .fix("find the cause with")
-            .run(format!("ssh -v {word}"))
+            .with_command(format!("ssh -v {word}"))
     }
 }
 

@@ -34,8 +34,8 @@ pub struct Session {
 
 impl Session {
     /// Sends a request. A broken connection is reported when the response is read.
-    pub fn request(&self, request: &Request) {
-        let _ = self.connection.write(&Frame::from_message(request));
+    pub fn send_request(&self, send_request: &Request) {
+        let _ = self.connection.write(&Frame::from_message(send_request));
     }
 
     pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
@@ -48,18 +48,18 @@ impl Session {
     pub fn read_response<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
         self.read_frame()?
             .into_message()
-            .map_err(|error| self.label_error(error))
+            .map_err(|error| self.add_host_to_error(error))
     }
 
     pub fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Error> {
-        self.request(request);
+        self.send_request(request);
         self.read_response()
     }
 
     pub fn read_chunk(&mut self) -> Result<Vec<u8>, Error> {
         self.read_frame()?
             .into_chunk()
-            .map_err(|error| self.label_error(error))
+            .map_err(|error| self.add_host_to_error(error))
     }
 
     fn read_frame(&mut self) -> Result<Frame, Error> {
@@ -71,7 +71,7 @@ impl Session {
         })
     }
 
-    fn label_error(&self, mut error: Error) -> Error {
+    fn add_host_to_error(&self, mut error: Error) -> Error {
         error.problem.part.clone_from(&self.destination);
         error
     }

@@ -52,15 +52,15 @@ struct SshConnection {
     /// The stderr lines before the session's hello, used to explain a failed login. `None` after
     /// the hello.
     login_lines: Arc<Mutex<Option<Vec<String>>>>,
-    printing: JoinHandle<()>,
+    stderr_printer: JoinHandle<()>,
 }
 
 /// Returns the `ssh` command that starts `sidecar session` on a host.
-pub fn session_command(destination: &str, flags: &[&str], opening: &SessionOptions) -> Command {
-    configured_command(&SshConfig::read(destination), flags, opening)
+pub fn session_command(destination: &str, flags: &[&str], options: &SessionOptions) -> Command {
+    configured_command(&SshConfig::read(destination), flags, options)
 }
 
-fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &SessionOptions) -> Command {
+fn configured_command(config: &SshConfig<'_>, flags: &[&str], options: &SessionOptions) -> Command {
     let mut ssh = Command::new("ssh");
     ssh.args(config.option_overrides()).args(flags);
     ssh.args([
@@ -68,7 +68,7 @@ fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &SessionO
         config.destination,
         "sidecar",
         "session",
-        &opening.encode(),
+        &options.encode(),
     ]);
     ssh
 }
@@ -139,9 +139,9 @@ fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
 
 /// Logs in to several hosts in parallel. Logins that need a prompt, such as for a password, are
 /// then retried one by one.
-pub fn open_all(
+pub fn open_sessions(
     destinations: &[&str],
-    opening: &SessionOptions,
+    options: &SessionOptions,
     print: LinePrinter,
 ) -> Vec<Result<Session, Error>> {
     let mut sessions = Vec::new();
@@ -150,7 +150,7 @@ pub fn open_all(
             .iter()
             .map(|destination| {
                 let config = SshConfig::read(destination);
-                let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], opening);
+                let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], options);
                 SshConnection::start(destination, shield_from_ctrl_c(ssh, &config), print)
             })
             .collect();
@@ -160,7 +160,7 @@ pub fn open_all(
         if session.is_err() && io::stdin().is_terminal() {
             *session = SshConnection::start(
                 destination,
-                session_command(destination, &["-T"], opening),
+                session_command(destination, &["-T"], options),
                 print,
             )
             .and_then(SshConnection::await_hello);
@@ -220,7 +220,7 @@ impl SshConnection {
         });
         let shared = Arc::clone(&input);
         thread::spawn(move || {
-            while write(&shared, &Frame::Heartbeat).is_ok() {
+            while write_frame(&shared, &Frame::Heartbeat).is_ok() {
                 thread::sleep(HEARTBEAT_INTERVAL);
             }
         });
@@ -230,13 +230,13 @@ impl SshConnection {
             input,
             output,
             login_lines,
-            printing,
+            stderr_printer: printing,
         })
     }
 
     fn await_hello(mut self) -> Result<Session, Error> {
         match read_hello(&mut self.output) {
-            None => Err(self.failed_login().into()),
+            None => Err(self.wait_for_login_problem().into()),
             Some(Hello { protocol, .. }) if protocol != PROTOCOL_VERSION => {
                 let problem = Problem::failed(
                     &self.destination,
@@ -264,7 +264,7 @@ impl SshConnection {
         }
     }
 
-    fn failed_login(&mut self) -> Problem {
+    fn wait_for_login_problem(&mut self) -> Problem {
         let code = self.wait();
         let lines = lock(&self.login_lines).take().unwrap_or_default();
         login_error::explain_login_failure(&self.destination, code, &lines.join(" "))
@@ -277,7 +277,7 @@ impl SshConnection {
         let _ = io::copy(&mut self.output, &mut io::sink());
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
-        while !self.printing.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
+        while !self.stderr_printer.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
             // Restart the timeout while the printing thread is busy, which the held lock shows.
             // Printing can take arbitrarily long if the output goes to a pager.
             if self.login_lines.try_lock().is_err() {
@@ -291,7 +291,7 @@ impl SshConnection {
 
 impl Connection for SshConnection {
     fn write(&self, frame: &Frame) -> io::Result<()> {
-        write(&self.input, frame)
+        write_frame(&self.input, frame)
     }
 
     fn read(&mut self) -> io::Result<Frame> {
@@ -315,6 +315,6 @@ impl Drop for SshConnection {
     }
 }
 
-fn write(input: &Mutex<Option<ChildStdin>>, frame: &Frame) -> io::Result<()> {
+fn write_frame(input: &Mutex<Option<ChildStdin>>, frame: &Frame) -> io::Result<()> {
     frame.write(lock(input).as_mut().ok_or(io::ErrorKind::BrokenPipe)?)
 }

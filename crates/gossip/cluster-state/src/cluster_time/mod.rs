@@ -39,7 +39,7 @@ use sys::text::pluralize;
 /// offsets still accept each other's records.
 pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of peer clocks kept; the oldest sample is evicted first.
-pub const CLOCKS_MAX: usize = 64;
+pub const PEER_CLOCKS_MAX: usize = 64;
 /// Number of clocks, including this host's, that are needed to decide on a correction. A smaller
 /// cluster needs the clocks of all its members.
 const CLOCK_QUORUM: usize = 5;
@@ -53,7 +53,7 @@ const CLOCK_READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const PROCESS_PAUSE_MIN: Duration = Duration::from_secs(120);
 /// How long to ignore peers' clock samples after this process was paused. Messages may have been
 /// queued during the pause, so their clocks are outdated.
-const SAMPLES_IGNORED_AFTER_PAUSE: Duration = Duration::from_secs(30);
+const SAMPLE_IGNORE_TIME_AFTER_PAUSE: Duration = Duration::from_secs(30);
 
 /// A difference of clocks, in nanoseconds.
 type Nanos = i128;
@@ -62,7 +62,7 @@ const CLOCK_OFFSET_TOLERANCE_NANOS: Nanos = CLOCK_OFFSET_TOLERANCE.as_nanos().ca
 
 /// Backward steps of the cluster's time up to this size are ignored and cause no record to be
 /// dropped. A delayed message can make a peer's clock appear this far behind.
-const BACKWARD_JITTER_NANOS: Nanos = 5_000_000_000;
+const TOLERATED_BACKWARD_STEP_NANOS: Nanos = 5_000_000_000;
 
 /// Result of reading the clocks.
 #[derive(Debug, Clone, Copy)]
@@ -70,13 +70,13 @@ pub struct ClockReading {
     /// The current time, within [`CLOCK_OFFSET_TOLERANCE`] of the cluster's.
     pub now: Now,
     /// Offset from `now` to the cluster's time, against which peers' timestamps are validated.
-    pub exact: ClockOffset,
+    pub offset_to_cluster: ClockOffset,
     /// Whether the cluster's time, as seen here, has gone back since the last reading. Also set for
     /// the first reading.
     pub went_back: bool,
     /// How far `now` has jumped relative to the monotonic clock since the last reported jump.
     /// `None` if less than [`CLOCK_OFFSET_TOLERANCE`].
-    pub moved: Option<ClockOffset>,
+    pub jump: Option<ClockOffset>,
     /// Time since the previous reading, if it was unusually long.
     pub paused: Option<Duration>,
 }
@@ -109,13 +109,13 @@ pub struct ClusterClock {
     disputed_since: Option<Duration>,
     /// This host's wall-clock time at the zero point of the monotonic clock, as of the last
     /// comparison with peers' clocks.
-    compared: Nanos,
-    steady: MonotonicClock,
+    zero_at_last_comparison: Nanos,
+    monotonic: MonotonicClock,
     /// The cluster's time at the zero point of the monotonic clock, if peers have sent their
     /// clocks.
     median: Option<Nanos>,
     /// The corrected time at the zero point of the monotonic clock, as of the last reported jump.
-    reference: Option<Nanos>,
+    zero_at_last_jump: Option<Nanos>,
     /// The exact cluster time at the zero point of the monotonic clock, as of the last reading.
     last_exact: Option<Nanos>,
     samples_ignored_until: Duration,
@@ -123,7 +123,7 @@ pub struct ClusterClock {
 
 #[derive(Debug, Clone, Copy)]
 struct ClockSample {
-    zero: Nanos,
+    wall_at_zero: Nanos,
     received_at: Duration,
 }
 
@@ -146,19 +146,24 @@ impl ClusterClock {
     /// Sets the total time that the machine has been suspended since the start: the monotonic clock
     /// does not include it.
     pub fn set_suspended_total(&mut self, total: Duration) {
-        self.steady.suspended = self.steady.suspended.max(total);
+        self.monotonic.suspended = self.monotonic.suspended.max(total);
     }
 
     /// Adds a sample: the peer's wall clock showed `theirs` at `now`.
     pub fn add_sample(&mut self, peer: &str, theirs: Timestamp, now: Instant) {
-        let received_at = self.steady.elapsed_at(now);
+        let received_at = self.monotonic.elapsed_at(now);
         if received_at < self.samples_ignored_until {
             return;
         }
         let zero = theirs.as_unix_nanos() - duration_to_nanos(received_at);
-        self.peers
-            .insert(peer.to_owned(), ClockSample { zero, received_at });
-        if self.peers.len() > CLOCKS_MAX {
+        self.peers.insert(
+            peer.to_owned(),
+            ClockSample {
+                wall_at_zero: zero,
+                received_at,
+            },
+        );
+        if self.peers.len() > PEER_CLOCKS_MAX {
             let oldest = self
                 .peers
                 .iter()
@@ -182,13 +187,13 @@ impl ClusterClock {
     /// asked for theirs.
     pub fn needs_more_clocks(&self) -> bool {
         self.disputed_since
-            .is_some_and(|since| self.steady.last < since + QUORUM_TIMEOUT)
+            .is_some_and(|since| self.monotonic.last < since + QUORUM_TIMEOUT)
     }
 
     /// Whether this host's clock is being corrected, or two peers' clocks differ by at least the
     /// tolerance. Each further clock may then change the cluster's time.
-    pub fn is_disputed(&self) -> bool {
-        let clocks = || self.peers.values().map(|sample| sample.zero);
+    pub fn clocks_disagree(&self) -> bool {
+        let clocks = || self.peers.values().map(|sample| sample.wall_at_zero);
         let spread = clocks().max().zip(clocks().min());
         self.correction != 0
             || spread.is_some_and(|(max, min)| max - min >= CLOCK_OFFSET_TOLERANCE_NANOS)
@@ -201,52 +206,56 @@ impl ClusterClock {
 
     /// When [`ClusterClock::read`] must next be called; `None` before the first call.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let mut next = self.steady.last + CLOCK_READ_INTERVAL_MAX;
+        let mut next = self.monotonic.last + CLOCK_READ_INTERVAL_MAX;
         if let Some(disputed_since) = self.disputed_since.filter(|_| self.needs_more_clocks()) {
             next = next.min(disputed_since + QUORUM_TIMEOUT);
         }
-        let base = self.steady.base?;
-        Some(base + next.saturating_sub(self.steady.suspended))
+        let base = self.monotonic.base?;
+        Some(base + next.saturating_sub(self.monotonic.suspended))
     }
 
     /// Turns `own`, a reading of this host's clocks, into the corrected time, and reports clock
     /// jumps and pauses. `agents` is the number of cluster members, including this host and any Go
     /// Sidecars.
     pub fn read(&mut self, own: Now, agents: usize) -> ClockReading {
-        self.steady.base.get_or_insert(own.monotonic);
-        let at = self.steady.elapsed_at(own.monotonic);
-        let pause = at.saturating_sub(self.steady.last);
-        self.steady.last = self.steady.last.max(at);
-        let paused = (pause >= PROCESS_PAUSE_MIN).then_some(pause);
+        self.monotonic.base.get_or_insert(own.monotonic);
+        let at = self.monotonic.elapsed_at(own.monotonic);
+        let gap = at.saturating_sub(self.monotonic.last);
+        self.monotonic.last = self.monotonic.last.max(at);
+        let paused = (gap >= PROCESS_PAUSE_MIN).then_some(gap);
         if paused.is_some() {
-            self.samples_ignored_until = at + SAMPLES_IGNORED_AFTER_PAUSE;
+            self.samples_ignored_until = at + SAMPLE_IGNORE_TIME_AFTER_PAUSE;
         }
         let zero = own.wall.as_unix_nanos() - duration_to_nanos(at);
         self.update_correction(zero, at, agents);
 
         let cluster = zero.saturating_add(self.correction);
-        let reference = *self.reference.get_or_insert(cluster);
+        let reference = *self.zero_at_last_jump.get_or_insert(cluster);
         let moved = cluster.saturating_sub(reference);
         let moved = (moved.abs() >= CLOCK_OFFSET_TOLERANCE_NANOS).then_some(ClockOffset(moved));
         if moved.is_some() {
-            self.reference = Some(cluster);
+            self.zero_at_last_jump = Some(cluster);
         }
         let exact = self.median.unwrap_or(cluster);
-        let judged = self.last_exact.unwrap_or(exact);
+        let previous_exact = self.last_exact.unwrap_or(exact);
         // Treat the first reading as a backward step too. That makes the caller validate the
         // timestamps of records that were loaded before it.
-        let back =
-            self.last_exact.is_none() || exact.saturating_add(BACKWARD_JITTER_NANOS) < judged;
+        let back = self.last_exact.is_none()
+            || exact.saturating_add(TOLERATED_BACKWARD_STEP_NANOS) < previous_exact;
         // Keep the higher value after a small backward step. Accepted records then stay valid, and
         // a series of small steps is still detected once their sum is large.
-        self.last_exact = Some(if back { exact } else { exact.max(judged) });
+        self.last_exact = Some(if back {
+            exact
+        } else {
+            exact.max(previous_exact)
+        });
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(duration_to_nanos(at)));
         let monotonic = own.monotonic;
         ClockReading {
             now: Now { wall, monotonic },
-            exact: ClockOffset(exact - cluster),
+            offset_to_cluster: ClockOffset(exact - cluster),
             went_back: back,
-            moved,
+            jump: moved,
             paused,
         }
     }
@@ -258,12 +267,16 @@ impl ClusterClock {
             // wall clock has jumped since it was last compared with the peers' clocks.
             self.disputed_since = None;
             self.median = None;
-            if (own - self.compared).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS {
+            if (own - self.zero_at_last_comparison).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS {
                 self.correction = 0;
             }
             return;
         }
-        let mut clocks: Vec<Nanos> = self.peers.values().map(|sample| sample.zero).collect();
+        let mut clocks: Vec<Nanos> = self
+            .peers
+            .values()
+            .map(|sample| sample.wall_at_zero)
+            .collect();
         let current = own.saturating_add(self.correction);
         let far = |clock: &Nanos| (clock - current).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS;
         let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCK_QUORUM);
@@ -274,7 +287,7 @@ impl ClusterClock {
         }
         clocks.push(own);
         let median = lower_median(&mut clocks);
-        self.compared = own;
+        self.zero_at_last_comparison = own;
         self.median = Some(median);
         let off = median - own;
         // Hysteresis: a corrected clock stays corrected until its offset is below half the
@@ -324,7 +337,7 @@ pub fn clock_skew_problem(summary: String) -> problem::Problem {
              agents use the cluster's time",
         )
         .fix("synchronize it with NTP (systemd-timesyncd, or chronyc makestep)")
-        .run("sudo timedatectl set-ntp true")
+        .with_command("sudo timedatectl set-ntp true")
 }
 
 #[cfg(test)]

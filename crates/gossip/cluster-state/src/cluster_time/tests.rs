@@ -65,10 +65,10 @@ impl Host {
 #[test]
 fn clock_ahead_is_corrected_in_a_pair() {
     let mut ahead = Host::new(YEAR, 2);
-    let moved = ahead.sample("b", 0).moved.map(ClockOffset::seconds);
+    let moved = ahead.sample("b", 0).jump.map(ClockOffset::seconds);
     assert_eq!((moved, ahead.error_left()), (Some(-YEAR), 0));
     let mut behind = Host::new(0, 2);
-    assert_eq!(behind.sample("a", YEAR).moved, None);
+    assert_eq!(behind.sample("a", YEAR).jump, None);
     assert_eq!(behind.error_left(), 0);
 }
 
@@ -76,7 +76,7 @@ fn clock_ahead_is_corrected_in_a_pair() {
 fn majority_of_clocks_wins_in_any_order() {
     for (error, first, second) in [(0, -YEAR, 0), (-YEAR, 0, 0), (0, 0, -YEAR), (YEAR, 0, 0)] {
         let mut host = Host::new(error, 3);
-        let early = host.sample("b", first).moved;
+        let early = host.sample("b", first).jump;
         assert_eq!(early, None, "one sample is no majority of three");
         assert_eq!(host.clock.needs_more_clocks(), error != first);
         host.sample("c", second);
@@ -105,7 +105,7 @@ fn own_clock_step_is_detected_at_once() {
     for error in [3 * YEAR, -3 * YEAR, 0, -6 * MINUTE] {
         host.at += 30;
         host.error = error;
-        assert_eq!(host.read().moved, None, "the cluster's time goes on");
+        assert_eq!(host.read().jump, None, "the cluster's time goes on");
         assert_eq!(host.error_left(), 0);
         assert_eq!(host.clock.correction_seconds(), -error);
     }
@@ -117,10 +117,10 @@ fn agreed_time_outlasts_peers_until_the_clock_is_set() {
     host.sample("b", 0);
     host.clock.remove_peer("b");
     host.at = 40;
-    assert_eq!(host.read().moved, None);
+    assert_eq!(host.read().jump, None);
     assert_eq!(host.error_left(), 0);
     host.error = 2 * YEAR;
-    let moved = host.read().moved.map(ClockOffset::seconds);
+    let moved = host.read().jump.map(ClockOffset::seconds);
     assert_eq!((moved, host.error_left()), (Some(2 * YEAR), 2 * YEAR));
 }
 
@@ -129,8 +129,8 @@ fn without_peers_setting_the_clock_moves_the_time() {
     let mut host = Host::new(YEAR, 1);
     host.at = 50;
     host.error = 0;
-    assert_eq!(host.read().moved.map(ClockOffset::seconds), Some(-YEAR));
-    assert_eq!(host.read().moved, None, "once");
+    assert_eq!(host.read().jump.map(ClockOffset::seconds), Some(-YEAR));
+    assert_eq!(host.read().jump, None, "once");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn tolerated_steps_add_up() {
     let moves = (1..=4).map(|step| {
         host.at += 10;
         host.error = -3 * MINUTE * step;
-        host.read().moved.map(ClockOffset::seconds)
+        host.read().jump.map(ClockOffset::seconds)
     });
     let moves: Vec<_> = moves.collect();
     assert_eq!(moves, [None, Some(-6 * MINUTE), None, Some(-6 * MINUTE)]);
@@ -149,7 +149,7 @@ fn tolerated_steps_add_up() {
 fn correction_has_hysteresis_at_the_tolerance() {
     let mut host = Host::new(0, 2);
     let moves = (0..20).map(|round| {
-        let moved = host.sample("b", -5 * MINUTE - 1 + 2 * (round % 2)).moved;
+        let moved = host.sample("b", -5 * MINUTE - 1 + 2 * (round % 2)).jump;
         usize::from(moved.is_some())
     });
     assert_eq!(moves.sum::<usize>(), 1);
@@ -173,7 +173,7 @@ fn suspend_is_a_pause_and_not_a_clock_step() {
         monotonic: own(host.base, 61, 0).monotonic,
     };
     let reading = host.clock.read(now, 3);
-    assert_eq!(reading.moved, None);
+    assert_eq!(reading.jump, None);
     assert_eq!(reading.paused, Some(slept + Duration::from_secs(1)));
     assert_eq!(reading.now.wall, now.wall);
     let deadline = host.clock.next_deadline();
@@ -189,7 +189,7 @@ fn samples_queued_during_a_pause_are_ignored() {
     // Sent an hour ago, received now.
     host.sample("b", -3600);
     assert_eq!(host.error_left(), 0);
-    host.at += SAMPLES_IGNORED_AFTER_PAUSE.as_secs();
+    host.at += SAMPLE_IGNORE_TIME_AFTER_PAUSE.as_secs();
     host.sample("b", -3600);
     assert_eq!(host.error_left(), -3600);
 }
@@ -197,12 +197,12 @@ fn samples_queued_during_a_pause_are_ignored() {
 #[test]
 fn oldest_samples_and_lost_members_are_evicted() {
     let mut host = Host::new(0, 1000);
-    for peer in 0..CLOCKS_MAX + 10 {
+    for peer in 0..PEER_CLOCKS_MAX + 10 {
         host.at += 1;
         host.sample(&peer.to_string(), 0);
     }
-    let known = (0..CLOCKS_MAX + 10).filter(|peer| host.clock.has_clock_of(&peer.to_string()));
-    assert!(known.eq(10..CLOCKS_MAX + 10));
+    let known = (0..PEER_CLOCKS_MAX + 10).filter(|peer| host.clock.has_clock_of(&peer.to_string()));
+    assert!(known.eq(10..PEER_CLOCKS_MAX + 10));
     host.clock.remove_peer("70");
     assert!(!host.clock.has_clock_of("70"));
 }

@@ -25,7 +25,7 @@ pub(super) fn find_replacement_instance<'a>(
         .filter(|record| !record.is_tombstone());
     let first = running
         .next()
-        .filter(|first| first.hostname != host && first.traits.needs_home())?;
+        .filter(|first| first.hostname != host && first.tags.needs_home())?;
     let is_alone = running.all(|other| other.hostname == first.hostname);
     let ends = records
         .iter()
@@ -60,7 +60,7 @@ mod tests {
             status,
             weight: None,
             locality: None,
-            traits,
+            tags: traits,
         }
     }
 

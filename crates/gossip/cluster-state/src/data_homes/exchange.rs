@@ -55,10 +55,10 @@ impl TableExchange {
     pub(super) fn with_members(
         members: Vec<Member>,
         table: &HomesTable,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) -> Self {
         Self {
-            stage: ExchangeStage::Fetching(members, table.table_to_share(seen)),
+            stage: ExchangeStage::Fetching(members, table.table_to_share(context)),
             decision: None,
             unanswered: Vec::new(),
             has_failed_to_store: false,
@@ -66,10 +66,14 @@ impl TableExchange {
     }
 
     /// Starts an exchange with all members, during which this host records `decision`.
-    pub fn with_decision(decision: HomeDecision, table: &HomesTable, seen: &HomesContext) -> Self {
+    pub fn with_decision(
+        decision: HomeDecision,
+        table: &HomesTable,
+        context: &HomesContext,
+    ) -> Self {
         Self {
             decision: Some(decision),
-            ..Self::with_members(seen.sync_peers(), table, seen)
+            ..Self::with_members(context.sync_peers(), table, context)
         }
     }
 
@@ -98,47 +102,51 @@ impl TableExchange {
         &mut self,
         results: Vec<(Member, Option<HomesResponse>)>,
         table: &mut HomesTable,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) {
-        let mut answers = Vec::new();
-        for (member, answer) in results {
-            match answer {
-                Some(answer) => answers.push((member, answer.homes)),
+        let mut responses = Vec::new();
+        for (member, response) in results {
+            match response {
+                Some(response) => responses.push((member, response.homes)),
                 None => self.unanswered.push(member.name),
             }
         }
         self.stage = match &self.stage {
             ExchangeStage::Fetching(_, offered) => {
-                for (_, theirs) in &answers {
-                    table.merge_peer_table(theirs.as_ref().unwrap_or(offered), seen);
+                for (_, theirs) in &responses {
+                    table.merge_peer_table(theirs.as_ref().unwrap_or(offered), context);
                 }
-                let merged = table.table_to_share(seen);
-                answers.retain(|(_, theirs)| *theirs.as_ref().unwrap_or(offered) != *merged);
-                let behind = answers.into_iter().map(|(member, _)| member);
+                let merged = table.table_to_share(context);
+                responses.retain(|(_, theirs)| *theirs.as_ref().unwrap_or(offered) != *merged);
+                let behind = responses.into_iter().map(|(member, _)| member);
                 ExchangeStage::Sending(behind.collect(), merged)
             }
-            ExchangeStage::Sending(..) => self.decide_or_finish(table, seen),
+            ExchangeStage::Sending(..) => self.record_decision_or_finish(table, context),
             ExchangeStage::Storing | ExchangeStage::Finished(_) => return,
         };
     }
 
     /// Handles the result of an [`Action::Store`].
-    pub fn handle_stored(&mut self, is_stored: bool, table: &HomesTable, seen: &HomesContext) {
+    pub fn handle_stored(&mut self, is_stored: bool, table: &HomesTable, context: &HomesContext) {
         self.has_failed_to_store = !is_stored;
-        self.stage = ExchangeStage::Fetching(seen.sync_peers(), table.table_to_share(seen));
+        self.stage = ExchangeStage::Fetching(context.sync_peers(), table.table_to_share(context));
     }
 
-    fn decide_or_finish(&mut self, table: &mut HomesTable, seen: &HomesContext) -> ExchangeStage {
+    fn record_decision_or_finish(
+        &mut self,
+        table: &mut HomesTable,
+        context: &HomesContext,
+    ) -> ExchangeStage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
         if let Some(decision) = self.decision.take() {
-            return match table.record_decision(&decision, seen) {
+            return match table.record_decision(&decision, context) {
                 Ok(()) => ExchangeStage::Storing,
                 Err(error) => ExchangeStage::Finished(Err(error)),
             };
         }
         unconfirmed.sort_unstable();
         if self.has_failed_to_store {
-            unconfirmed.insert(0, seen.hostname().to_owned());
+            unconfirmed.insert(0, context.hostname().to_owned());
         }
         ExchangeStage::Finished(Ok(unconfirmed))
     }

@@ -23,7 +23,7 @@ use rand_pcg::Pcg64Mcg;
 use super::{
     exchange::TableExchange,
     observation::HomesContext,
-    problems::{full_table_problem, older_agents_problem, unconfirmed_problem},
+    problems::{full_table_problem, older_agents_problem, unconfirmed_homes_problem},
     sync_schedule::SyncSchedule,
     table::{HomesTable, services_without_home},
 };
@@ -34,14 +34,14 @@ pub struct HomeSync {
     rounds: SyncSchedule,
     rng: Pcg64Mcg,
     /// Number of peers contacted in the current round; `None` between rounds.
-    comparing_with: Option<usize>,
+    round_peer_count: Option<usize>,
     /// The homes table as it was when a round last began or ended.
-    compared: Arc<Homes>,
+    last_synced_table: Arc<Homes>,
     /// Whether any member has responded since this agent started.
-    has_answer: bool,
+    has_any_response: bool,
     /// Services that had no recorded home at the last change, each with the host it runs on.
     homeless: Vec<(String, String)>,
-    moves: Vec<(String, String)>,
+    unrecorded_moves: Vec<(String, String)>,
 }
 
 impl HomeSync {
@@ -50,83 +50,86 @@ impl HomeSync {
         Self {
             rounds: SyncSchedule::new(now),
             rng: Pcg64Mcg::seed_from_u64(seed),
-            comparing_with: None,
-            compared: Arc::default(),
-            has_answer: false,
+            round_peer_count: None,
+            last_synced_table: Arc::default(),
+            has_any_response: false,
             homeless: Vec::new(),
-            moves: Vec::new(),
+            unrecorded_moves: Vec::new(),
         }
     }
 
     /// Time of the next call to [`HomeSync::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.rounds.due.filter(|_| self.comparing_with.is_none())
+        self.rounds.due.filter(|_| self.round_peer_count.is_none())
     }
 
     /// Starts a sync round if one is due, and returns the table exchange for the caller to run.
-    /// Pass the exchange's result to [`HomeSync::handle_exchanged`].
+    /// Pass the exchange's result to [`HomeSync::handle_exchange_result`].
     pub fn handle_timeout(
         &mut self,
         table: &HomesTable,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) -> Option<TableExchange> {
-        if seen.now.monotonic < self.poll_timeout()? {
+        if context.now.monotonic < self.poll_timeout()? {
             return None;
         }
-        let partners = self.rounds.choose_peers(seen.sync_peers(), &mut self.rng);
-        self.comparing_with = Some(partners.len());
-        self.compared = table.homes().clone();
-        Some(TableExchange::with_members(partners, table, seen))
+        let partners = self
+            .rounds
+            .choose_peers(context.sync_peers(), &mut self.rng);
+        self.round_peer_count = Some(partners.len());
+        self.last_synced_table = table.homes().clone();
+        Some(TableExchange::with_members(partners, table, context))
     }
 
     /// Ends a round. Call [`HomeSync::handle_change`] next, to process changes made during the
     /// round.
-    pub fn handle_exchanged(
+    pub fn handle_exchange_result(
         &mut self,
         unconfirmed: &[String],
         table: &mut HomesTable,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) {
-        let Some(partners) = self.comparing_with.take() else {
+        let Some(partners) = self.round_peer_count.take() else {
             return;
         };
-        let has_answer = unconfirmed.len() < partners;
-        self.has_answer |= has_answer;
-        let is_informed = has_answer || partners == 0;
+        let has_response = unconfirmed.len() < partners;
+        self.has_any_response |= has_response;
+        let is_informed = has_response || partners == 0;
         if is_informed {
-            table.make_automatic_decisions(seen);
+            table.record_inferred_homes(context);
         }
-        if *table.homes() != self.compared {
-            self.rounds.schedule_now(seen.now.monotonic);
+        if *table.homes() != self.last_synced_table {
+            self.rounds.schedule_now(context.now.monotonic);
         } else if table.homes().is_empty() && is_informed {
             // No further round is needed: a member that has entries in its homes table will contact
             // this host.
             self.rounds.due = None;
         } else {
-            self.rounds.back_off(seen.is_detached, seen.now.monotonic);
+            self.rounds
+                .back_off(context.is_detached, context.now.monotonic);
         }
-        self.compared = table.homes().clone();
+        self.last_synced_table = table.homes().clone();
     }
 
     /// Handles a change to the homes table, the member list or the catalog, starting a round early
     /// if needed.
-    pub fn handle_change(&mut self, table: &HomesTable, seen: &HomesContext) {
-        if self.comparing_with.is_some() {
+    pub fn handle_change(&mut self, table: &HomesTable, context: &HomesContext) {
+        if self.round_peer_count.is_some() {
             return;
         }
-        let now = seen.now.monotonic;
+        let now = context.now.monotonic;
         self.rounds
-            .update_members(seen.sync_peers(), &mut self.rng, now);
-        let homeless = services_without_home(&seen.view, table.homes());
-        let moves = table.unrecorded_moves(seen);
-        if *table.homes() != self.compared
-            || moves != self.moves
+            .update_members(context.sync_peers(), &mut self.rng, now);
+        let homeless = services_without_home(&context.view, table.homes());
+        let moves = table.unrecorded_moves(context);
+        if *table.homes() != self.last_synced_table
+            || moves != self.unrecorded_moves
             || homeless.iter().any(|one| !self.homeless.contains(one))
         {
             self.rounds.schedule_now(now);
         }
         self.homeless = homeless;
-        self.moves = moves;
+        self.unrecorded_moves = moves;
     }
 
     /// Returns the current problems with data homes. `lost` (the members that died or left) is used
@@ -135,37 +138,39 @@ impl HomeSync {
         &self,
         homes: &Homes,
         lost: &[LostMember],
-        seen: &HomesContext,
+        context: &HomesContext,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let older = seen.older_agents();
-        let has_data = homes.hosts().next().is_some() || !self.homeless.is_empty();
+        let older = context.older_agents();
+        let has_data = homes.service_host_pairs().next().is_some() || !self.homeless.is_empty();
         if has_data && !older.is_empty() {
             problems.push(older_agents_problem(&older));
         }
-        let own = homes.hosts().filter(|(_, host)| *host == seen.hostname());
+        let own = homes
+            .service_host_pairs()
+            .filter(|(_, host)| *host == context.hostname());
         let own: Vec<_> = own.map(|(service, _)| service).collect();
-        if !own.is_empty() && self.is_unconfirmed(lost, seen) {
-            problems.push(unconfirmed_problem(&own));
+        if !own.is_empty() && self.may_have_missed_move(lost, context) {
+            problems.push(unconfirmed_homes_problem(&own));
         }
-        if !self.homeless.is_empty() && homes.hosts().count() >= catalog::HOMES_MAX {
+        if !self.homeless.is_empty() && homes.service_host_pairs().count() >= catalog::HOMES_MAX {
             problems.push(full_table_problem(&self.homeless));
         }
         problems
     }
 
     /// Whether other hosts could have moved a service's data without this host knowing.
-    fn is_unconfirmed(&self, lost: &[LostMember], seen: &HomesContext) -> bool {
-        if !seen.sync_peers().is_empty() {
-            return !self.has_answer;
+    fn may_have_missed_move(&self, lost: &[LostMember], context: &HomesContext) -> bool {
+        if !context.sync_peers().is_empty() {
+            return !self.has_any_response;
         }
-        let departed = &seen.view.catalog.departed;
+        let departed = &context.view.catalog.departed;
         // A member known only from the previous agent run is marked dead after a delay. Until then,
         // count it as missing if it has not reappeared.
         let is_missing = |lost: &LostMember| {
             lost.failed.is_none()
                 && !departed.contains_key(&*lost.name)
-                && seen.member(&lost.name).is_none()
+                && context.member(&lost.name).is_none()
         };
         departed.values().any(|host| host.is_dead()) || lost.iter().any(is_missing)
     }

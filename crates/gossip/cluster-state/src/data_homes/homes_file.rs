@@ -13,7 +13,7 @@ pub(crate) const HOMES_FILE: StateFile = StateFile {
     // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
     kind: RetentionPolicy::Plain,
-    loss_effect: "the agent must learn from other agents which hosts have the data of stateful services",
+    consequence_if_lost: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
 /// Contents of `homes.json`.
@@ -69,7 +69,10 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
             },
             ..StoredHomes::default()
         });
-    let is_home = stored.homes.hosts().any(|(_, host)| host == name);
+    let is_home = stored
+        .homes
+        .service_host_pairs()
+        .any(|(_, host)| host == name);
     stored.origin.former_address = stored
         .origin
         .address

@@ -3,7 +3,7 @@
 //!
 //! A home that starts at a new address has either moved or is a copy. It is a copy if an agent with
 //! the same name responds at the former address. The original may be booting too, so the host keeps
-//! asking for [`COPY_CHECK_PERIOD`]. The homes file keeps the former address during that time, so
+//! asking for [`COPY_CHECK_TIMEOUT`]. The homes file keeps the former address during that time, so
 //! that a copy does not become a home even if cloud-init renames it.
 //!
 //! A copy does not join the cluster, because it would take over the host name as soon as the
@@ -29,7 +29,7 @@ use crate::peer_query::{self, QueryTopic};
 /// How long a host at a new address keeps checking whether it is a clone of a machine at its former
 /// address. If that machine returns even later, it more likely has the outdated data, as after a
 /// restore from a backup.
-const COPY_CHECK_PERIOD: Duration = Duration::from_secs(600);
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const COPY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member keeps reporting a cloned machine as a problem after the clone last announced
@@ -53,7 +53,7 @@ pub struct MachineCopyQuery {
 }
 
 impl peer_query::PeerQuery for MachineCopyQuery {
-    const TOPIC: QueryTopic = QueryTopic::Namesake;
+    const TOPIC: QueryTopic = QueryTopic::MachineCopy;
     const TIMEOUT: Duration = Duration::from_secs(2);
     type Response = bool;
 }
@@ -79,14 +79,14 @@ impl MachineCopyQuery {
         )
     }
 
-    /// Retries [`Self::has_original_at`] until it succeeds or [`COPY_CHECK_PERIOD`] has passed.
+    /// Retries [`Self::has_original_at`] until it succeeds or [`COPY_CHECK_TIMEOUT`] has passed.
     pub async fn wait_for_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
             while !self.has_original_at(gossip, address).await {
                 sleep(COPY_CHECK_INTERVAL).await;
             }
         };
-        timeout(COPY_CHECK_PERIOD, found).await.is_ok()
+        timeout(COPY_CHECK_TIMEOUT, found).await.is_ok()
     }
 
     /// Reports that this machine is a copy, both locally and to `members`. Never returns.

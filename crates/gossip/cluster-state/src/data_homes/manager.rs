@@ -67,8 +67,8 @@ impl HomeManager {
     }
 
     /// Responds to another agent's query for the homes table.
-    pub fn respond(&self, question: &HomesQuery) -> HomesResponse {
-        self.step_and_publish(|table, seen| table.handle_query(question, seen))
+    pub fn respond(&self, query: &HomesQuery) -> HomesResponse {
+        self.step_and_publish(|table, context| table.handle_query(query, context))
     }
 
     /// Records that `host` holds the data of `service` (is its home); `None` clears the service's
@@ -91,18 +91,24 @@ impl HomeManager {
             reason,
             client,
         };
-        let exchange = self
-            .step_and_publish(|table, seen| TableExchange::with_decision(decision, table, seen));
+        let exchange = self.step_and_publish(|table, context| {
+            TableExchange::with_decision(decision, table, context)
+        });
         self.run_exchange(exchange).await
     }
 
     /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
     /// still members but do not respond, as in the seconds before a failure is detected.
-    pub async fn unresponsive_homes(&self) -> Vec<String> {
+    pub async fn sync_and_list_unresponsive_homes(&self) -> Vec<String> {
         let (homes, mut members) = (self.homes(), self.current_context().sync_peers());
-        members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
-        let exchange =
-            self.step_and_publish(|table, seen| TableExchange::with_members(members, table, seen));
+        members.retain(|member| {
+            homes
+                .service_host_pairs()
+                .any(|(_, host)| host == member.name)
+        });
+        let exchange = self.step_and_publish(|table, context| {
+            TableExchange::with_members(members, table, context)
+        });
         self.run_exchange(exchange).await.unwrap_or_default()
     }
 
@@ -188,20 +194,20 @@ impl HomeManager {
         let from = self.views_rx.borrow().catalog.hostname.clone();
         loop {
             match exchange.poll() {
-                Action::Ask(members, question) => {
+                Action::Ask(members, query) => {
                     let results =
-                        peer_query::query_members(&self.gossip, &from, members, &question).await;
+                        peer_query::query_members(&self.gossip, &from, members, &query).await;
                     let results = results
                         .into_iter()
-                        .map(|(member, answer)| (member, answer.ok()));
-                    self.step_and_publish(|table, seen| {
-                        exchange.handle_responses(results.collect(), table, seen);
+                        .map(|(member, response)| (member, response.ok()));
+                    self.step_and_publish(|table, context| {
+                        exchange.handle_responses(results.collect(), table, context);
                     });
                 }
                 Action::Store => {
                     let is_stored = self.store_table().await;
-                    self.step_and_publish(|table, seen| {
-                        exchange.handle_stored(is_stored, table, seen);
+                    self.step_and_publish(|table, context| {
+                        exchange.handle_stored(is_stored, table, context);
                     });
                 }
                 Action::Finish(result) => return result,
@@ -217,29 +223,29 @@ impl HomeManager {
         if !readiness::wait_for_first_join(&mut views_rx).await {
             return;
         }
-        let mut agreement = HomeSync::new(seed, now().monotonic);
+        let mut home_sync = HomeSync::new(seed, now().monotonic);
         let mut reporter = Reporter::default();
         loop {
             if let Some(exchange) =
-                self.step_and_publish(|table, seen| agreement.handle_timeout(table, seen))
+                self.step_and_publish(|table, context| home_sync.handle_timeout(table, context))
             {
                 let unconfirmed = self.run_exchange(exchange).await.unwrap_or_default();
-                self.step_and_publish(|table, seen| {
-                    agreement.handle_exchanged(&unconfirmed, table, seen);
+                self.step_and_publish(|table, context| {
+                    home_sync.handle_exchange_result(&unconfirmed, table, context);
                 });
                 self.host_tx
                     .send_if_modified(|host| std::mem::take(&mut host.awaits_homes));
             }
             members_rx.mark_unchanged();
             let view = views_rx.borrow().clone();
-            reporter.set(self.problems(&agreement).await);
-            self.step_and_publish(|table, seen| agreement.handle_change(table, seen));
+            reporter.set(self.problems(&home_sync).await);
+            self.step_and_publish(|table, context| home_sync.handle_change(table, context));
             let is_changed = |next: &Arc<View>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
                     || !next.catalog.departed.ptr_eq(&view.catalog.departed)
             };
-            let due = agreement.poll_timeout().map(Into::into);
+            let due = home_sync.poll_timeout().map(Into::into);
             tokio::select! {
                 () = sleep_until_some(due), if due.is_some() => {}
                 Ok(()) = members_rx.changed() => {}
@@ -249,14 +255,14 @@ impl HomeManager {
         }
     }
 
-    async fn problems(&self, agreement: &HomeSync) -> Vec<Problem> {
-        let (homes, seen) = (self.homes(), self.current_context());
-        let needs_lost = !homes.is_empty() && seen.sync_peers().is_empty();
+    async fn problems(&self, home_sync: &HomeSync) -> Vec<Problem> {
+        let (homes, context) = (self.homes(), self.current_context());
+        let needs_lost = !homes.is_empty() && context.sync_peers().is_empty();
         let lost = if needs_lost {
             self.gossip.lost_members().await
         } else {
             Vec::new()
         };
-        agreement.problems(&homes, &lost, &seen)
+        home_sync.problems(&homes, &lost, &context)
     }
 }

@@ -38,12 +38,12 @@ mod tests {
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
         use sys::release_fixtures::{
-            assert_messages_survive, assert_state_survives, gossip_messages,
+            assert_messages_round_trip, assert_state_round_trips, gossip_messages,
         };
-        assert_state_survives(HOMES_FILE, |directory| {
+        assert_state_round_trips(HOMES_FILE, |directory| {
             HOMES_FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
         });
-        assert_messages_survive::<HomesQuery>(gossip_messages("homes-question"));
-        assert_messages_survive::<HomesResponse>(gossip_messages("homes-answer"));
+        assert_messages_round_trip::<HomesQuery>(gossip_messages("homes-question"));
+        assert_messages_round_trip::<HomesResponse>(gossip_messages("homes-answer"));
     }
 }

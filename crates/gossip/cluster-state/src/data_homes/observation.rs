@@ -48,7 +48,8 @@ impl HomesContext {
     }
 
     pub(super) fn cluster_id(&self) -> Option<String> {
-        member_meta::cluster_of(self.hostname(), &self.members).map(|cluster| cluster.to_string())
+        member_meta::cluster_id_of(self.hostname(), &self.members)
+            .map(|cluster| cluster.to_string())
     }
 }
 

@@ -16,12 +16,12 @@ pub fn older_agents_problem(hosts: &[String]) -> Problem {
         .fix("upgrade them; until then, never let two copies of a database run")
 }
 
-pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
+pub(super) fn unconfirmed_homes_problem(services: &[&str]) -> Problem {
     let services = format_list(services);
     Problem::warning(DATA_PROBLEM_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))
         .because("no other host responds, so local clients use the local data, which may be outdated")
         .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
-        .run("sidecar members")
+        .with_command("sidecar members")
 }
 
 pub(super) fn full_table_problem(homeless: &[(String, String)]) -> Problem {
@@ -32,5 +32,5 @@ pub(super) fn full_table_problem(homeless: &[(String, String)]) -> Problem {
     )
     .because(HomeError::Full)
     .fix("forget the homes of removed services with `sidecar home SERVICE --forget`")
-    .run("sidecar home")
+    .with_command("sidecar home")
 }

@@ -14,18 +14,18 @@ use sys::backoff::Backoff;
 /// Backoff between sync rounds; reset on every change.
 const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 /// Maximum delay between rounds on a detached host, since no member can notify it of a change.
-const DETACHED_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const DETACHED_SYNC_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Number of peers to sync with in a round after startup or a change. Other rounds use
-/// [`ROUTINE_ROUND_PEERS`].
-const URGENT_ROUND_PEERS: usize = 8;
-const ROUTINE_ROUND_PEERS: usize = 2;
+/// [`PEERS_PER_ROUTINE_ROUND`].
+const PEERS_PER_URGENT_ROUND: usize = 8;
+const PEERS_PER_ROUTINE_ROUND: usize = 2;
 
 /// Decides when the next sync round runs, and with which peers.
 #[derive(Debug)]
 pub(super) struct SyncSchedule {
     /// When the next round is due; `None` while there is nothing to sync.
     pub(super) due: Option<Instant>,
-    pauses: Backoff,
+    backoff: Backoff,
     is_urgent: bool,
     /// Names of the members that support homes.
     known: BTreeSet<String>,
@@ -37,7 +37,7 @@ impl SyncSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             due: Some(now),
-            pauses: ROUND_BACKOFF,
+            backoff: ROUND_BACKOFF,
             is_urgent: true,
             known: BTreeSet::new(),
             new: BTreeSet::new(),
@@ -46,30 +46,27 @@ impl SyncSchedule {
 
     pub(super) fn schedule_now(&mut self, now: Instant) {
         self.due = Some(now);
-        self.pauses.reset();
+        self.backoff.reset();
         self.is_urgent = true;
     }
 
     pub(super) fn back_off(&mut self, is_detached: bool, now: Instant) {
-        let pause = match is_detached {
-            true => self.pauses.next_delay_up_to(DETACHED_INTERVAL_MAX),
-            false => self.pauses.next_delay(),
+        let delay = match is_detached {
+            true => self.backoff.next_delay_up_to(DETACHED_SYNC_INTERVAL_MAX),
+            false => self.backoff.next_delay(),
         };
-        self.due = Some(now + pause);
+        self.due = Some(now + delay);
     }
 
     /// Records the current members. A new member triggers a sync round, because it may be returning
     /// from a partition. In a large cluster only a few agents query that member. That is enough: to
     /// the returning host all members are new, so it starts a round itself.
-    pub(super) fn update_members(
-        &mut self,
-        partners: Vec<Member>,
-        rng: &mut Pcg64Mcg,
-        now: Instant,
-    ) {
-        let current = BTreeSet::from_iter(partners.into_iter().map(|member| member.name));
+    pub(super) fn update_members(&mut self, peers: Vec<Member>, rng: &mut Pcg64Mcg, now: Instant) {
+        let current = BTreeSet::from_iter(peers.into_iter().map(|member| member.name));
         let new = BTreeSet::from_iter(current.difference(&self.known).cloned());
-        if !new.is_empty() && rng.random_range(0..current.len()) < new.len() * URGENT_ROUND_PEERS {
+        if !new.is_empty()
+            && rng.random_range(0..current.len()) < new.len() * PEERS_PER_URGENT_ROUND
+        {
             self.new.extend(new);
             self.schedule_now(now);
         }
@@ -80,19 +77,19 @@ impl SyncSchedule {
     /// Returns the peers for this round: new members first, then random ones.
     pub(super) fn choose_peers(
         &mut self,
-        mut partners: Vec<Member>,
+        mut peers: Vec<Member>,
         rng: &mut Pcg64Mcg,
     ) -> Vec<Member> {
         let new = std::mem::take(&mut self.new);
         if self.known.is_empty() {
-            self.known = partners.iter().map(|member| member.name.clone()).collect();
+            self.known = peers.iter().map(|member| member.name.clone()).collect();
         }
-        partners.shuffle(rng);
-        partners.sort_by_key(|member| !new.contains(&member.name));
-        partners.truncate(match std::mem::take(&mut self.is_urgent) {
-            true => URGENT_ROUND_PEERS,
-            false => ROUTINE_ROUND_PEERS,
+        peers.shuffle(rng);
+        peers.sort_by_key(|member| !new.contains(&member.name));
+        peers.truncate(match std::mem::take(&mut self.is_urgent) {
+            true => PEERS_PER_URGENT_ROUND,
+            false => PEERS_PER_ROUTINE_ROUND,
         });
-        partners
+        peers
     }
 }

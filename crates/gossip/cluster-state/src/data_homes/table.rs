@@ -99,19 +99,19 @@ impl HomesTable {
     }
 
     /// Responds to another agent's query, after merging the table that it contains, if any.
-    pub fn handle_query(&mut self, question: &HomesQuery, seen: &HomesContext) -> HomesResponse {
-        if let Some(theirs) = &question.homes {
-            self.merge_peer_table(theirs, seen);
+    pub fn handle_query(&mut self, query: &HomesQuery, context: &HomesContext) -> HomesResponse {
+        if let Some(theirs) = &query.homes {
+            self.merge_peer_table(theirs, context);
         }
-        let own = self.table_to_share(seen);
-        let homes = (own.digest() != question.homes_digest).then(|| Homes::clone(&own));
+        let own = self.table_to_share(context);
+        let homes = (own.digest() != query.homes_digest).then(|| Homes::clone(&own));
         HomesResponse { homes }
     }
 
     /// Returns the table to share with peers. A host that comes from another cluster shares an
     /// empty one until it has received theirs.
-    pub(super) fn table_to_share(&self, seen: &HomesContext) -> Arc<Homes> {
-        if self.origin.cluster == seen.cluster_id() {
+    pub(super) fn table_to_share(&self, context: &HomesContext) -> Arc<Homes> {
+        if self.origin.cluster == context.cluster_id() {
             self.homes.clone()
         } else {
             Arc::default()
@@ -119,8 +119,8 @@ impl HomesTable {
     }
 
     /// Merges a peer's table, or adopts it if this host comes from another cluster.
-    pub(super) fn merge_peer_table(&mut self, theirs: &Homes, seen: &HomesContext) {
-        let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster_id());
+    pub(super) fn merge_peer_table(&mut self, theirs: &Homes, context: &HomesContext) {
+        let (mut homes, cluster) = (Homes::clone(&self.homes), context.cluster_id());
         if self.origin.cluster == cluster {
             homes.merge(theirs);
         } else {
@@ -133,20 +133,20 @@ impl HomesTable {
     pub(super) fn record_decision(
         &mut self,
         decision: &HomeDecision,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) -> Result<(), HomeError> {
         if self.homes.is_empty() {
-            self.origin.cluster = seen.cluster_id();
+            self.origin.cluster = context.cluster_id();
         }
         let by = match decision.client {
-            Some(client) => format!("{client} through {}", seen.hostname()),
-            None => seen.hostname().to_owned(),
+            Some(client) => format!("{client} through {}", context.hostname()),
+            None => context.hostname().to_owned(),
         };
         let occasion = HomeDecisionMetadata {
             by: &by,
             reason: decision.reason,
-            now: seen.now.wall,
-            members: seen.members.len(),
+            now: context.now.wall,
+            members: context.members.len(),
         };
         let mut homes = Homes::clone(&self.homes);
         homes.record_decision(&decision.service, decision.host.as_deref(), occasion)?;
@@ -162,12 +162,12 @@ impl HomesTable {
     }
 
     /// Records the data homes that can be determined without an operator.
-    pub(super) fn make_automatic_decisions(&mut self, seen: &HomesContext) {
-        self.apply_host_rename(seen);
-        for (service, host) in self.unrecorded_moves(seen) {
-            self.record_unless_full(service, host, HomeReason::Move, seen);
+    pub(super) fn record_inferred_homes(&mut self, context: &HomesContext) {
+        self.apply_host_rename(context);
+        for (service, host) in self.unrecorded_moves(context) {
+            self.record_unless_full(service, host, HomeReason::Move, context);
         }
-        self.record_first_homes(seen);
+        self.record_missing_homes(context);
     }
 
     /// Records a decision unless the table is full, which is reported as a problem elsewhere. A
@@ -177,7 +177,7 @@ impl HomesTable {
         service: String,
         host: String,
         reason: HomeReason,
-        seen: &HomesContext,
+        context: &HomesContext,
     ) {
         let decision = HomeDecision {
             service,
@@ -185,28 +185,38 @@ impl HomesTable {
             reason,
             client: None,
         };
-        let _ = self.record_decision(&decision, seen);
+        let _ = self.record_decision(&decision, context);
     }
 
     /// After this host is renamed, updates the entries that name it as a service's home, since its
     /// volumes stay with it.
-    fn apply_host_rename(&mut self, seen: &HomesContext) {
-        let own = seen.hostname();
+    fn apply_host_rename(&mut self, context: &HomesContext) {
+        let own = context.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
-        let namesake = seen.member(&former);
-        if former == own || namesake.is_some_and(|other| Some(other.addr.ip()) != seen.address) {
+        let former_name_owner = context.member(&former);
+        if former == own
+            || former_name_owner.is_some_and(|other| Some(other.addr.ip()) != context.address)
+        {
             return;
         }
         let homes = self.homes.clone();
-        for (service, _) in homes.hosts().filter(|(_, host)| *host == former) {
-            self.record_unless_full(service.to_owned(), own.to_owned(), HomeReason::Rename, seen);
+        for (service, _) in homes
+            .service_host_pairs()
+            .filter(|(_, host)| *host == former)
+        {
+            self.record_unless_full(
+                service.to_owned(),
+                own.to_owned(),
+                HomeReason::Rename,
+                context,
+            );
         }
     }
 
     /// Returns the services whose data was moved by an agent too old to update the homes table,
     /// each with its new host. See [`downgrade`].
-    pub(super) fn unrecorded_moves(&self, seen: &HomesContext) -> Vec<(String, String)> {
-        let (homes, view, older) = (&self.homes, &seen.view, seen.older_agents());
+    pub(super) fn unrecorded_moves(&self, context: &HomesContext) -> Vec<(String, String)> {
+        let (homes, view, older) = (&self.homes, &context.view, context.older_agents());
         let downgrade = self
             .origin
             .downgrade
@@ -236,14 +246,14 @@ impl HomesTable {
         moves.collect()
     }
 
-    fn record_first_homes(&mut self, seen: &HomesContext) {
-        for (service, host) in services_without_home(&seen.view, &self.homes) {
+    fn record_missing_homes(&mut self, context: &HomesContext) {
+        for (service, host) in services_without_home(&context.view, &self.homes) {
             // Skip hosts with an older agent: its `sidecar compose` would move the data without
             // updating the homes table.
-            if !seen.member(&host).is_some_and(supports_homes) {
+            if !context.member(&host).is_some_and(supports_homes) {
                 continue;
             }
-            let mut copies = seen.view.catalog.services();
+            let mut copies = context.view.catalog.services();
             let has_other_copy = copies
                 .any(|copy| copy.name == service && copy.hostname != host && !copy.is_tombstone());
             let reason = if has_other_copy {
@@ -251,7 +261,7 @@ impl HomesTable {
             } else {
                 HomeReason::FirstStart
             };
-            self.record_unless_full(service, host, reason, seen);
+            self.record_unless_full(service, host, reason, context);
         }
     }
 }

@@ -20,7 +20,7 @@ pub(crate) const DEPARTURES_FILE: StateFile = StateFile {
     // `INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
     kind: RetentionPolicy::Plain,
-    loss_effect: "the agent knows the services of dead hosts only from other agents",
+    consequence_if_lost: "the agent knows the services of dead hosts only from other agents",
 };
 
 /// Returns the departed hosts that the previous agent knew. Blocks.
@@ -74,12 +74,12 @@ pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedH
 /// [`INSTANCES_BYTES_MAX`].
 pub(crate) fn sort_and_limit_size(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
     hosts.sort_unstable_by_key(|host| Reverse(host.since));
-    let mut room = INSTANCES_BYTES_MAX;
+    let mut bytes_left = INSTANCES_BYTES_MAX;
     for host in &mut hosts {
         let sizes = host.instances.iter();
         let bytes: usize = sizes.map(|record| json::encode_service(record).len()).sum();
-        match room.checked_sub(bytes) {
-            Some(rest) => room = rest,
+        match bytes_left.checked_sub(bytes) {
+            Some(rest) => bytes_left = rest,
             None => host.instances.clear(),
         }
     }
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(DEPARTURES_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(DEPARTURES_FILE, |directory| {
             encode(directory.load_json(DEPARTURES_FILE).unwrap())
         });
     }

@@ -37,11 +37,11 @@ use crate::{
 /// Delay after a change, so that further changes are batched and peers notice the same death.
 const SYNC_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
-const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
+const PEER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after startup the members known to the previous agent have to reappear before they
 /// count as dead.
-const REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMBER_REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Average number of agents that query a dead host's predecessor (the member before it in name
 /// order, which probed it most often). More queries would exhaust the predecessor's connections.
 const PREDECESSOR_QUERIES_PER_DEATH: f64 = 32.0;
@@ -88,7 +88,7 @@ impl Departures {
         DeparturesQuery { mut departed }: DeparturesQuery,
     ) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
-        let news = updates_for(&departed, &snapshot);
+        let updates = entries_newer_than(&departed, &snapshot);
         // Merge only the hosts that have left. Dead hosts are learned from responses instead,
         // because a query omits their instances.
         departed.retain(|host| {
@@ -102,7 +102,7 @@ impl Departures {
                 .try_send(WriterCommand::MergeDeparted(departed))
                 .ok()?;
         }
-        Some(departures_file::sort_and_limit_size(news))
+        Some(departures_file::sort_and_limit_size(updates))
     }
 
     /// Sends the list of `departed` hosts to `members`, and merges their responses. Returns the
@@ -112,15 +112,15 @@ impl Departures {
         members: Vec<Member>,
         departed: Vec<DepartedHost>,
     ) -> Vec<String> {
-        let (from, question) = (
+        let (from, query) = (
             self.snapshot().hostname.clone(),
             DeparturesQuery { departed },
         );
         let mut unanswered = Vec::new();
-        for (member, answer) in
-            peer_query::query_members(&self.gossip, &from, members, &question).await
+        for (member, response) in
+            peer_query::query_members(&self.gossip, &from, members, &query).await
         {
-            match answer {
+            match response {
                 Ok(mut hosts) => {
                     hosts.retain(has_valid_name);
                     self.send_command(WriterCommand::MergeDeparted(hosts)).await;
@@ -245,7 +245,7 @@ impl Departures {
                 dead_names(&view.catalog) != compared
             };
             tokio::select! {
-                () = sleep(COMPARE_INTERVAL) => {}
+                () = sleep(PEER_SYNC_INTERVAL) => {}
                 Ok(()) = members_rx.changed(), if !is_informed => {}
                 true = async { views_rx.wait_for(has_other_deaths).await.is_ok() } => {}
             }
@@ -260,7 +260,7 @@ impl Departures {
         );
         let mut previous: Option<ClusterId> = None;
         loop {
-            let current = member_meta::cluster_of(&own, &members_rx.borrow_and_update());
+            let current = member_meta::cluster_id_of(&own, &members_rx.borrow_and_update());
             // `None` does not mean a move to another cluster: while this host is leaving, it is
             // missing from its own member list.
             if current.is_some() {
@@ -281,9 +281,9 @@ impl Departures {
     /// stays off.
     async fn mark_missing_members_dead(&self) {
         let started = now().wall;
-        sleep(REAPPEAR_TIMEOUT).await;
+        sleep(MEMBER_REAPPEAR_TIMEOUT).await;
         let members = self.gossip.members();
-        let earlier = started.minus(REAPPEAR_TIMEOUT * 2);
+        let earlier = started.minus(MEMBER_REAPPEAR_TIMEOUT * 2);
         let is_witness = |member: &Member| {
             MemberMeta::parse(&member.meta)
                 .started
@@ -327,17 +327,18 @@ fn departed_without_instances(snapshot: &Snapshot) -> Vec<DepartedHost> {
 
 /// Returns the departed hosts of `snapshot` that a peer's list, `theirs`, lacks or has in an older
 /// version.
-fn updates_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
-    let mut news = snapshot.departed.clone();
+fn entries_newer_than(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
+    let mut updates = snapshot.departed.clone();
     for other in theirs {
-        if news
+        if updates
             .get(&*other.name)
             .is_some_and(|own| !own.supersedes(other))
         {
-            news.remove_mut(&*other.name);
+            updates.remove_mut(&*other.name);
         }
     }
-    news.values()
+    updates
+        .values()
         .map(|host| DepartedHost::clone(host))
         .collect()
 }
@@ -407,8 +408,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
-        assert_messages_survive::<DeparturesQuery>(gossip_messages("departed-question"));
-        assert_messages_survive::<Vec<DepartedHost>>(gossip_messages("departed-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+        assert_messages_round_trip::<DeparturesQuery>(gossip_messages("departed-question"));
+        assert_messages_round_trip::<Vec<DepartedHost>>(gossip_messages("departed-answer"));
     }
 }

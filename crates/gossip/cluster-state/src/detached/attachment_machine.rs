@@ -35,24 +35,24 @@ use super::{
     path_search::PathSearch,
 };
 use crate::{
-    attachment_state::Attachment::{self, Detached, Doubtful, Member, PartlyReachable},
+    attachment_state::Attachment::{self, Detached, Member, PartlyReachable, SeemsUnreachable},
     reachability::{
         AnnouncedEndpoint, ReachReport, ReportsByPeer, announced_endpoints, has_instances,
     },
 };
 
 /// How often the gossip and catalog state is read while in the `Member` state. Other states use
-/// [`OBSERVE_INTERVAL_UNREACHABLE`].
-const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
-const OBSERVE_INTERVAL_UNREACHABLE: Duration = Duration::from_millis(500);
+/// [`UNREACHABLE_STATE_POLL_INTERVAL`].
+const STATE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const UNREACHABLE_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between rounds of reachability tests while all tests succeed. After a failure,
 /// [`TEST_RETRY_INTERVAL`] applies. Polling is needed because no event signals recovery.
 const TEST_ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked for a reachability test after a change or a failure. A routine round asks
-/// only one, and the rounds before detaching ask [`PEERS_BEFORE_DETACH`].
+/// only one, and the rounds before detaching ask [`PEERS_TO_ASK_BEFORE_DETACH`].
 const PEERS_PER_ROUND: usize = 3;
-const PEERS_BEFORE_DETACH: usize = 8;
+const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
@@ -116,51 +116,51 @@ struct TestRound {
 pub struct AttachmentMachine {
     attachment: Attachment,
     since: Instant,
-    seen: AttachmentContext,
-    seen_at: Instant,
+    context: AttachmentContext,
+    context_updated_at: Instant,
     stale_since: Option<Instant>,
 
     round: Option<TestRound>,
     round_number: usize,
     /// The addresses that the last round of reachability tests covered.
     tested: Option<TestTargets>,
-    at_last_round: ProbeCounts,
+    counts_at_last_round: ProbeCounts,
     reports: ReportsByPeer,
     round_ended: Instant,
-    pause: Duration,
+    round_delay: Duration,
 
     /// Peers that have connected to the present address since this host last detached.
     reached_by: BTreeSet<String>,
-    at_last_ping: ProbeCounts,
+    counts_at_last_ping: ProbeCounts,
     /// Whether no ping reached this host while it last took part in gossip.
     is_one_way: bool,
-    trials: Backoff,
-    trial_after: Duration,
+    rejoin_backoff: Backoff,
+    rejoin_delay: Duration,
     search: PathSearch,
     actions: VecDeque<Action>,
 }
 
 impl AttachmentMachine {
     /// Creates the state machine in the `Member` state.
-    pub fn new(seen: AttachmentContext, now: Instant) -> Self {
+    pub fn new(context: AttachmentContext, now: Instant) -> Self {
         Self {
             attachment: Member,
             since: now,
-            seen,
-            seen_at: now,
+            context,
+            context_updated_at: now,
             stale_since: None,
             round: None,
             round_number: 0,
             tested: None,
-            at_last_round: ProbeCounts::default(),
+            counts_at_last_round: ProbeCounts::default(),
             reports: ReportsByPeer::new(),
             round_ended: now,
-            pause: Duration::ZERO,
+            round_delay: Duration::ZERO,
             reached_by: BTreeSet::new(),
-            at_last_ping: ProbeCounts::default(),
+            counts_at_last_ping: ProbeCounts::default(),
             is_one_way: false,
-            trials: REJOIN_BACKOFF,
-            trial_after: Duration::ZERO,
+            rejoin_backoff: REJOIN_BACKOFF,
+            rejoin_delay: Duration::ZERO,
             search: PathSearch::default(),
             actions: VecDeque::new(),
         }
@@ -179,23 +179,23 @@ impl AttachmentMachine {
     /// Time of the next call to [`AttachmentMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         match self.attachment {
-            Member => self.seen_at + OBSERVE_INTERVAL,
-            _ => self.seen_at + OBSERVE_INTERVAL_UNREACHABLE,
+            Member => self.context_updated_at + STATE_POLL_INTERVAL,
+            _ => self.context_updated_at + UNREACHABLE_STATE_POLL_INTERVAL,
         }
     }
 
     /// Handles a new observation, and starts the tests that are due.
-    pub fn handle_timeout(&mut self, seen: AttachmentContext, now: Instant) {
-        let is_called = seen.counts.exchanges != self.seen.counts.exchanges;
-        self.update_context(seen, now);
-        if self.attachment == Detached && self.must_rejoin_gossip(is_called, now) {
+    pub fn handle_timeout(&mut self, context: AttachmentContext, now: Instant) {
+        let was_contacted = context.counts.exchanges != self.context.counts.exchanges;
+        self.update_context(context, now);
+        if self.attachment == Detached && self.must_rejoin_gossip(was_contacted, now) {
             self.reset_to(Member, now);
         } else if self.round.is_none() {
             self.start_round_if_due(now);
         }
         for peer in self
             .search
-            .peers_due(&self.seen, self.attachment == Member, now)
+            .peers_due(&self.context, self.attachment == Member, now)
         {
             self.actions
                 .push_back(Action::Ask(peer, TestPurpose::Search));
@@ -210,7 +210,7 @@ impl AttachmentMachine {
         report: Option<ReachReport>,
         now: Instant,
     ) {
-        let report = report.filter(|report| self.seen.is_report_valid(&peer, report));
+        let report = report.filter(|report| self.context.is_report_valid(&peer, report));
         match (purpose, &mut self.round) {
             (TestPurpose::Round(number), Some(round)) if number == self.round_number => {
                 round.outstanding -= 1;
@@ -228,31 +228,33 @@ impl AttachmentMachine {
         }
     }
 
-    fn update_context(&mut self, seen: AttachmentContext, now: Instant) {
-        if seen.address != self.seen.address {
+    fn update_context(&mut self, context: AttachmentContext, now: Instant) {
+        if context.address != self.context.address {
             self.reached_by.clear();
             self.reports.clear();
             self.round = None;
         }
-        if seen.counts.pings != self.at_last_ping.pings || self.attachment == Detached {
-            self.at_last_ping = seen.counts;
+        if context.counts.pings != self.counts_at_last_ping.pings || self.attachment == Detached {
+            self.counts_at_last_ping = context.counts;
         }
-        self.stale_since = (!seen.is_current).then(|| self.stale_since.unwrap_or(now));
-        self.seen = seen;
-        self.seen_at = now;
+        self.stale_since = (!context.is_current).then(|| self.stale_since.unwrap_or(now));
+        self.context = context;
+        self.context_updated_at = now;
     }
 
     /// Whether a detached host must rejoin gossip without a successful test.
-    fn must_rejoin_gossip(&self, is_called: bool, now: Instant) -> bool {
+    fn must_rejoin_gossip(&self, was_contacted: bool, now: Instant) -> bool {
         match self.stale_since {
-            Some(since) => is_called || now >= since.max(self.since) + STALE_CATALOG_TIME_MAX,
-            None => now >= self.since + self.trial_after && !self.seen.is_testable_when_detached(),
+            Some(since) => was_contacted || now >= since.max(self.since) + STALE_CATALOG_TIME_MAX,
+            None => {
+                now >= self.since + self.rejoin_delay && !self.context.has_tester_when_detached()
+            }
         }
     }
 
     /// Joins a host that reached this one during a path search.
     fn handle_path_found(&mut self, peer: &Peer, report: &ReachReport, now: Instant) {
-        if self.is_useless_path(&peer.name, report) {
+        if self.path_carries_no_service(&peer.name, report) {
             return;
         }
         self.remember_reached_by(&peer.name);
@@ -273,25 +275,26 @@ impl AttachmentMachine {
     }
 
     fn start_round_if_due(&mut self, now: Instant) {
-        let catalog = &self.seen.catalog;
-        let subjects = Some(TestTargets {
-            address: self.seen.address,
+        let catalog = &self.context.catalog;
+        let targets = Some(TestTargets {
+            address: self.context.address,
             endpoints: announced_endpoints(catalog, &catalog.hostname),
-            has_instances: self.seen.has_instances(),
+            has_instances: self.context.has_instances(),
         });
-        let is_same = self.tested == subjects;
-        let is_accused = self.seen.counts.refutations != self.at_last_round.refutations;
-        let pause = match (is_same, is_accused) {
+        let is_same = self.tested == targets;
+        let was_suspected =
+            self.context.counts.refutations != self.counts_at_last_round.refutations;
+        let delay = match (is_same, was_suspected) {
             // The addresses to test have changed. Test them soon, but not immediately, since
             // instances may change constantly.
-            (false, _) => self.pause.min(OBSERVE_INTERVAL / 2),
-            (true, true) => self.pause.min(TEST_RETRY_INTERVAL),
-            (true, false) => self.pause,
+            (false, _) => self.round_delay.min(STATE_POLL_INTERVAL / 2),
+            (true, true) => self.round_delay.min(TEST_RETRY_INTERVAL),
+            (true, false) => self.round_delay,
         };
-        if now >= self.round_ended + pause {
-            self.tested = subjects;
-            self.at_last_round = self.seen.counts;
-            self.start_round(is_same && !is_accused && self.attachment == Member, now);
+        if now >= self.round_ended + delay {
+            self.tested = targets;
+            self.counts_at_last_round = self.context.counts;
+            self.start_round(is_same && !was_suspected && self.attachment == Member, now);
         }
     }
 
@@ -312,11 +315,14 @@ impl AttachmentMachine {
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
     fn choose_peers(&self, is_routine: bool) -> Vec<Peer> {
-        let mut peers = Vec::from_iter(self.seen.reachability_testers(self.attachment == Detached));
+        let mut peers = Vec::from_iter(
+            self.context
+                .reachability_testers(self.attachment == Detached),
+        );
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
         let is_needed = |peer: &Peer| {
-            self.seen.has_instances() || has_instances(&self.seen.catalog, &peer.name)
+            self.context.has_instances() || has_instances(&self.context.catalog, &peer.name)
         };
         let count = match self.attachment {
             Member if is_routine => 1,
@@ -327,7 +333,7 @@ impl AttachmentMachine {
                 for result in [true, false] {
                     let at = peers
                         .iter()
-                        .position(|peer| self.last_result(peer) == Some(result));
+                        .position(|peer| self.peer_could_connect(peer) == Some(result));
                     if let Some(at) = at {
                         peers[..=at].rotate_right(1);
                     }
@@ -336,11 +342,11 @@ impl AttachmentMachine {
             }
             // Prefer peers that are likely to connect, and whose success would keep this host in
             // gossip.
-            Doubtful => {
+            SeemsUnreachable => {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
-                PEERS_BEFORE_DETACH
+                PEERS_TO_ASK_BEFORE_DETACH
             }
-            Detached if self.seen.has_instances() => PEERS_PER_ROUND,
+            Detached if self.context.has_instances() => PEERS_PER_ROUND,
             // A detached host without instances, such as a laptop, may stay detached permanently.
             // Ask only one peer, to keep its rounds cheap.
             Detached => {
@@ -357,14 +363,15 @@ impl AttachmentMachine {
             return;
         };
         let has_asked = !round.peers.is_empty();
-        if round.is_routine && has_asked && !self.is_confirmed_by(&round.reports) {
+        if round.is_routine && has_asked && !self.reports_match_last_result(&round.reports) {
             return self.start_round(false, now);
         }
         self.record_reports(round.reports);
         let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
         // A host that is still in gossip misses only the changes of the peers that cannot reach it,
         // so it fetches from those. A detached host may fetch from any member.
-        let has_failed = |peer: &&Peer| next != Detached && self.last_result(peer) == Some(false);
+        let has_failed =
+            |peer: &&Peer| next != Detached && self.peer_could_connect(peer) == Some(false);
         let unreaching = round.peers.iter().filter(has_failed);
         let unreaching = unreaching.map(|peer| peer.address).collect();
         self.actions.push_back(Action::Follow(unreaching));
@@ -377,22 +384,22 @@ impl AttachmentMachine {
         }
         let is_flawless = !self.reports.is_empty() && !self.has_unreachable_instances();
         self.round_ended = now;
-        self.pause = match (before, self.attachment) {
+        self.round_delay = match (before, self.attachment) {
             (_, Member) if is_flawless => TEST_ROUND_INTERVAL,
             (_, Member) if !has_asked => Duration::ZERO,
             // Back off: the same instances are still unreachable, and testing each one costs
             // packets.
             (_, Member) if round.is_routine => {
-                (3 * self.pause).clamp(TEST_RETRY_INTERVAL, TEST_ROUND_INTERVAL)
+                (3 * self.round_delay).clamp(TEST_RETRY_INTERVAL, TEST_ROUND_INTERVAL)
             }
-            (Member, Doubtful) if self.reached_by.is_empty() => OBSERVE_INTERVAL,
+            (Member, SeemsUnreachable) if self.reached_by.is_empty() => STATE_POLL_INTERVAL,
             _ => TEST_RETRY_INTERVAL,
         };
     }
 
     /// Whether `reports` confirm the last result: a peer reaches the gossip address, and it reports
     /// unreachable instances if and only if the stored reports do.
-    fn is_confirmed_by(&self, reports: &ReportsByPeer) -> bool {
+    fn reports_match_last_result(&self, reports: &ReportsByPeer) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
         reports.any(|report| report.is_success() && report.instances.is_empty() == has_none)
@@ -405,23 +412,26 @@ impl AttachmentMachine {
 
     /// Replaces the stored reports with the relevant reports of a round.
     fn record_reports(&mut self, reports: ReportsByPeer) {
-        let is_one_way = self.seen.counts.indicate_one_way_path(&self.at_last_ping);
+        let is_one_way = self
+            .context
+            .counts
+            .indicate_one_way_path(&self.counts_at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
             // Missing pings count towards detaching only if some member can test this host, and so
             // detect when the fault ends. Go Sidecars cannot, and they also send no pings for a
             // while after an address change.
-            let is_testable = !self.reports.is_empty() && self.seen.is_testable_when_detached();
+            let is_testable = !self.reports.is_empty() && self.context.has_tester_when_detached();
             self.is_one_way = is_one_way && is_testable;
         }
-        let has_peers = self.seen.members.len() > 1;
+        let has_peers = self.context.members.len() > 1;
         if self.reports.is_empty() && is_one_way && has_peers {
             let reason = "members answer this host, and none of their pings arrives";
-            let report = ReachReport::new(self.seen.address, Some(reason.to_owned()), None);
+            let report = ReachReport::new(self.context.address, Some(reason.to_owned()), None);
             self.reports.insert("all members".to_owned(), report);
         }
         for (peer, report) in reports.iter().filter(|(_, report)| report.is_success()) {
-            if self.is_useless_path(peer, report) {
+            if self.path_carries_no_service(peer, report) {
                 self.reports.remove(peer);
             } else {
                 self.remember_reached_by(peer);
@@ -430,7 +440,7 @@ impl AttachmentMachine {
     }
 
     /// Returns whether a peer could connect in the last round, if it has reported.
-    fn last_result(&self, peer: &Peer) -> Option<bool> {
+    fn peer_could_connect(&self, peer: &Peer) -> Option<bool> {
         self.reports.get(&peer.name).map(ReachReport::is_success)
     }
 
@@ -445,15 +455,15 @@ impl AttachmentMachine {
     /// traffic. This applies if neither the peer nor this host has instances, while a host that
     /// does have instances has never reached this one. Without this rule, laptops behind one NAT
     /// would reach each other and so stay in a cluster that declares them dead over and over.
-    fn is_useless_path(&self, peer: &str, report: &ReachReport) -> bool {
+    fn path_carries_no_service(&self, peer: &str, report: &ReachReport) -> bool {
         let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
             !report.is_success()
                 && !self.reached_by.contains(name)
-                && self.seen.is_from_host_with_instances(name, report)
+                && self.context.is_from_host_with_instances(name, report)
         };
-        !self.seen.has_instances()
-            && !self.seen.is_from_host_with_instances(peer, report)
-            && self.seen.is_current
+        !self.context.has_instances()
+            && !self.context.is_from_host_with_instances(peer, report)
+            && self.context.is_current
             && self.reports.iter().any(is_beyond_nat)
     }
 
@@ -461,15 +471,16 @@ impl AttachmentMachine {
     fn next_attachment(&self, has_asked: bool, now: Instant) -> Attachment {
         let has_success = self.reports.values().any(ReachReport::is_success);
         let has_failure = !self.reports.values().all(ReachReport::is_success);
-        let may_be_detached = !self.seen.has_instances() || self.is_one_way;
-        let is_lasting = self.reached_by.is_empty() || now >= self.since + OUTAGE_BEFORE_DETACH_MIN;
+        let may_be_detached = !self.context.has_instances() || self.is_one_way;
+        let is_outage_long_enough =
+            self.reached_by.is_empty() || now >= self.since + OUTAGE_BEFORE_DETACH_MIN;
         match self.attachment {
             _ if has_success && has_failure => PartlyReachable,
             _ if has_success => Member,
             Detached if may_be_detached => Detached,
-            Detached => Doubtful,
-            Doubtful if has_failure && may_be_detached && is_lasting => Detached,
-            _ if has_failure => Doubtful,
+            Detached => SeemsUnreachable,
+            SeemsUnreachable if has_failure && may_be_detached && is_outage_long_enough => Detached,
+            _ if has_failure => SeemsUnreachable,
             // Peers were asked but none reported, so keep the state. Older agents do not test a
             // host that they list as dead.
             unchanged if has_asked => unchanged,
@@ -484,7 +495,7 @@ impl AttachmentMachine {
         self.attachment = next;
         self.since = now;
         if next == Detached {
-            self.trial_after = self.trials.next_delay();
+            self.rejoin_delay = self.rejoin_backoff.next_delay();
             self.reached_by.clear();
         }
         self.actions.push_back(Action::Change(next));

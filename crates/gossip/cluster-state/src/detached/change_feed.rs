@@ -30,7 +30,7 @@ use crate::{
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of held requests. Further requests get an immediate response, and their hosts
 /// poll every [`LONG_POLL_TIMEOUT`].
-const HELD_REQUESTS_MAX: usize = 128;
+const PENDING_LONG_POLLS_MAX: usize = 128;
 /// Number of recently served catalog snapshots that are kept, to compute the changes for followers
 /// that have one of them.
 const SERVED_SNAPSHOTS_MAX: usize = 32;
@@ -41,7 +41,7 @@ pub struct ChangeFeed {
     view_rx: watch::Receiver<Arc<View>>,
     /// The gossip handle; set once gossip has started.
     gossip: OnceLock<Handle>,
-    held: Semaphore,
+    long_poll_permits: Semaphore,
     /// Recently served snapshots, newest first.
     served: Mutex<VecDeque<Arc<Snapshot>>>,
 }
@@ -52,7 +52,7 @@ impl ChangeFeed {
         Self {
             view_rx,
             gossip: OnceLock::new(),
-            held: Semaphore::new(HELD_REQUESTS_MAX),
+            long_poll_permits: Semaphore::new(PENDING_LONG_POLLS_MAX),
             served: Mutex::default(),
         }
     }
@@ -74,7 +74,7 @@ impl ChangeFeed {
             let Some(gossip) = self.gossip.get().filter(|_| is_routing) else {
                 return false;
             };
-            if let Ok(_permit) = self.held.try_acquire() {
+            if let Ok(_permit) = self.long_poll_permits.try_acquire() {
                 // If nothing changes in time, the reply tells the follower that it is up to date.
                 let _ =
                     tokio::time::timeout(LONG_POLL_TIMEOUT, self.wait_for_change(gossip, position))
@@ -89,7 +89,7 @@ impl ChangeFeed {
         let (mut members_rx, mut keys_rx) = (gossip.members_changed(), gossip.keys_changed());
         loop {
             let catalog = view_rx.borrow_and_update().catalog.clone();
-            if position_of(&catalog, gossip.table_digest().await, gossip) != position {
+            if feed_position(&catalog, gossip.table_digest().await, gossip) != position {
                 return;
             }
             tokio::select! {
@@ -107,9 +107,9 @@ impl ChangeFeed {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
         let base = find_base_snapshot(&mut lock(&self.served), &catalog, position);
-        let position = position_of(&catalog, position.members, gossip);
-        let news = build_update(base.as_deref(), &catalog, position);
-        Some(news.encode(&MessageHeader::from_snapshot(&catalog, now().wall)))
+        let position = feed_position(&catalog, position.members, gossip);
+        let update = build_update(base.as_deref(), &catalog, position);
+        Some(update.encode(&MessageHeader::from_snapshot(&catalog, now().wall)))
     }
 }
 
@@ -128,19 +128,19 @@ pub fn build_update(
             catalog
                 .hosts
                 .values()
-                .flat_map(|host| host.origin_records()),
+                .flat_map(|host| host.records_as_written()),
         )
     };
     let records = changed.unwrap_or_else(all).into_iter();
     let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
-    Message::News {
+    Message::FeedUpdate {
         position,
-        is_whole,
+        is_full_catalog: is_whole,
         records: format!("[{}]", records.join(",")).into(),
     }
 }
 
-fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosition {
+fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosition {
     FeedPosition {
         root: catalog.digest.root(),
         version: catalog.version,
@@ -182,7 +182,7 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
         match after {
             // Send the record as its host announced it. The follower derives the tombstones of a
             // dead host itself, from the member table.
-            Some(after) => records.extend(current.origin_record(&after.hostname, &after.id)),
+            Some(after) => records.extend(current.record_as_written(&after.hostname, &after.id)),
             None if before.is_some_and(|before| !before.is_tombstone()) => return None,
             None => {}
         }

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | with a [`super::change_feed`] | a long poll that returns the changes | one round trip |
 //! | older agent | a comparison of catalog hashes, and the whole state if they differ | [`LONG_POLL_TIMEOUT`] |
-//! | Go Sidecar, or a seed of unknown kind | the whole state | [`WHOLE_STATE_INTERVAL`] |
+//! | Go Sidecar, or a seed of unknown kind | the whole state | [`FULL_STATE_POLL_INTERVAL`] |
 //!
 //! Each reply makes the catalog current for a limited time. Times are measured since boot,
 //! including time spent suspended.
@@ -37,7 +37,7 @@ use crate::{
     member_meta,
     peer_query::{malformed_response_error, timeout_error},
     sync::anti_entropy::{FeedPosition, MemberTableComparison, Message, MessageHeader},
-    writer::{WriterCommand, now, suspend::boot_time},
+    writer::{WriterCommand, now, suspend::time_since_boot},
 };
 
 /// Extra time allowed for a reply on top of the long-poll timeout. This timeout is the only way to
@@ -49,7 +49,7 @@ const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Interval of requests for the whole state: half of Go Sidecar's default exchange interval, so
 /// that the refresh of a record arrives before the record expires.
-const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
+const FULL_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
 /// permanently, because of per-host instance limits or wrong clocks.
 const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
@@ -139,7 +139,7 @@ impl Follower {
     /// Publishes whether the catalog is up to date. That is the case if this host receives gossip,
     /// or if the last reply has not expired. `until` is that reply's expiry, as a time since boot.
     fn publish_freshness(&self, until: Duration) {
-        let is_current = self.attachment_rx.borrow().receives_gossip() || boot_time() < until;
+        let is_current = self.attachment_rx.borrow().receives_gossip() || time_since_boot() < until;
         self.is_current_tx
             .send_if_modified(|was| std::mem::replace(was, is_current) != is_current);
     }
@@ -152,16 +152,17 @@ impl Follower {
     }
 
     async fn follow_members(&self, current_until: &Mutex<Duration>) {
-        let (mut choice, mut retries) = (SourceSelector::default(), RETRY_BACKOFF);
-        let mut repair_from = Duration::ZERO;
+        let (mut selector, mut retries) = (SourceSelector::default(), RETRY_BACKOFF);
+        let mut resync_not_before = Duration::ZERO;
         loop {
             let seeds = self.gossip.seeds().await;
-            let chosen = choice.choose(self.candidates(), &seeds, &mut rand::rng());
+            let chosen = selector.choose(self.candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
                 let mut source =
                     FollowedMember::new(address, protocol, self.expected_digest_root());
                 loop {
-                    let step = self.poll_member_once(&mut source, current_until, &mut repair_from);
+                    let step =
+                        self.poll_member_once(&mut source, current_until, &mut resync_not_before);
                     if let Err(error) = step.await {
                         debug!(member = %address, %error, "cannot fetch changes");
                         if error.suggests_key_mismatch() {
@@ -170,8 +171,11 @@ impl Follower {
                         break;
                     }
                     retries = RETRY_BACKOFF;
-                    if !choice.should_keep((address, protocol), self.candidates(), &mut rand::rng())
-                    {
+                    if !selector.should_keep_source(
+                        (address, protocol),
+                        self.candidates(),
+                        &mut rand::rng(),
+                    ) {
                         break;
                     }
                 }
@@ -190,9 +194,9 @@ impl Follower {
         &self,
         source: &mut FollowedMember,
         current_until: &Mutex<Duration>,
-        repair_from: &mut Duration,
+        resync_not_before: &mut Duration,
     ) -> Result<(), JoinError> {
-        let (asked_at, before) = (boot_time(), source.position);
+        let (asked_at, before) = (time_since_boot(), source.position);
         let state = self.fetch_with_timeout(source).await?;
         let is_whole = source.apply_reply(&state)?;
         let is_same = self.merge(state).await;
@@ -201,14 +205,14 @@ impl Follower {
         // even if the hashes differ, since they may differ permanently. An up-to-date catalog
         // accepts any reply, as most differences disappear with the next one.
         if is_same || is_whole || *self.is_current_tx.borrow() {
-            let until = source.current_until(asked_at);
+            let until = source.catalog_fresh_until(asked_at);
             *lock(current_until) = until;
             self.publish_freshness(until);
         }
         self.update_keys(source).await;
-        let pause = self.next_poll_delay(source, before, asked_at);
-        source.request_full_resync_if_due(is_same, repair_from);
-        sleep_until(boot_time() + pause).await;
+        let delay = self.next_poll_delay(source, before, asked_at);
+        source.request_full_resync_if_due(is_same, resync_not_before);
+        sleep_until(time_since_boot() + delay).await;
         Ok(())
     }
 
@@ -232,7 +236,7 @@ impl Follower {
         if source.protocol != FetchProtocol::Feed || source.position == before {
             // Avoid a busy loop if a member replies immediately without changes. If it held the
             // request, the interval has already passed.
-            (asked_at + source.idle_reply_interval()).saturating_sub(boot_time())
+            (asked_at + source.idle_reply_interval()).saturating_sub(time_since_boot())
         } else if source.position.members != before.members {
             // Every membership change makes the member resend its whole member table. Wait longer
             // in large clusters, so that one reply covers more changes.
@@ -253,7 +257,7 @@ impl Follower {
             // Check the timeout first: a reply that was queued while this host was suspended is
             // outdated.
             biased;
-            () = sleep_until(boot_time() + within) => Err(timeout_error()),
+            () = sleep_until(time_since_boot() + within) => Err(timeout_error()),
             Ok(()) = advertise_rx.changed() => Err(JoinError::new(JoinErrorKind::Unreachable, "this host has another address")),
             state = self.fetch(source) => state,
         }
@@ -280,7 +284,7 @@ impl Follower {
             let own = self.gossip.member(&head.from);
             let host_key = own.and_then(|own| member_meta::host_key(&own.meta));
             let host_key = host_key
-                .map(member_meta::host_key_field)
+                .map(member_meta::encode_host_key_field)
                 .unwrap_or_default()
                 .into();
             request = Message::Follow { position, host_key }.encode(&head);
@@ -329,25 +333,25 @@ impl FollowedMember {
     fn idle_reply_interval(&self) -> Duration {
         match self.protocol {
             FetchProtocol::Feed | FetchProtocol::Roots => LONG_POLL_TIMEOUT,
-            FetchProtocol::WholeState => WHOLE_STATE_INTERVAL,
+            FetchProtocol::WholeState => FULL_STATE_POLL_INTERVAL,
         }
     }
 
     /// Returns the time since boot until which the catalog counts as up to date after a reply. It
     /// leaves enough time for the next request to fail and for another member to respond.
-    fn current_until(&self, asked_at: Duration) -> Duration {
+    fn catalog_fresh_until(&self, asked_at: Duration) -> Duration {
         // Estimate when the member produced the reply. The time is capped, because a long transfer
         // or a suspend before the merge would make old content look new.
-        let answered = boot_time().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
+        let answered = time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
         answered + self.idle_reply_interval() + REPLY_TIMEOUT + FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the catalogs have differed twice in a row, but
     /// not before `repair_from`.
-    fn request_full_resync_if_due(&mut self, is_same: bool, repair_from: &mut Duration) {
+    fn request_full_resync_if_due(&mut self, is_same: bool, resync_not_before: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
-        if self.mismatches > 1 && boot_time() >= *repair_from {
-            *repair_from = boot_time() + FULL_RESYNC_INTERVAL_MIN;
+        if self.mismatches > 1 && time_since_boot() >= *resync_not_before {
+            *resync_not_before = time_since_boot() + FULL_RESYNC_INTERVAL_MIN;
             // Send a random digest root. It matches none of the member's snapshots, so the member
             // replies with all records.
             self.position.root = rand::random();
@@ -362,8 +366,10 @@ impl FollowedMember {
                 FetchProtocol::Feed,
                 Ok((
                     _,
-                    Message::News {
-                        position, is_whole, ..
+                    Message::FeedUpdate {
+                        position,
+                        is_full_catalog: is_whole,
+                        ..
                     },
                 )),
             ) => {
@@ -376,7 +382,7 @@ impl FollowedMember {
             }
             // An agent that was suspended for too long sends an empty state.
             (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
-                self.position.keys = boot_time().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
+                self.position.keys = time_since_boot().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
                 Ok(true)
             }
             _ => Err(malformed_response_error()),
@@ -386,7 +392,7 @@ impl FollowedMember {
 
 /// Sleeps until `time`, measured since boot.
 async fn sleep_until(time: Duration) {
-    while let Some(rest) = time.checked_sub(boot_time()) {
+    while let Some(rest) = time.checked_sub(time_since_boot()) {
         sleep(rest.min(CLOCK_RECHECK_INTERVAL)).await;
     }
 }

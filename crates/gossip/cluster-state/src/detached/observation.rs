@@ -13,7 +13,7 @@ use crate::{
 /// Number of probes that peers must acknowledge, while none of their pings arrives, before this
 /// host assumes that the network works in only one direction. A member normally receives about as
 /// many pings as acks.
-const ACKS_WITHOUT_PING: u64 = 20;
+const ONE_WAY_PATH_ACKS_MIN: u64 = 20;
 
 /// A snapshot of this host's gossip and catalog state.
 #[derive(Debug, Clone)]
@@ -112,7 +112,7 @@ impl AttachmentContext {
         })
     }
 
-    pub(super) fn is_testable_when_detached(&self) -> bool {
+    pub(super) fn has_tester_when_detached(&self) -> bool {
         self.reachability_testers(true).next().is_some()
     }
 }
@@ -122,7 +122,7 @@ impl ProbeCounts {
     /// of their pings has arrived.
     pub(super) fn indicate_one_way_path(&self, earlier: &Self) -> bool {
         self.pings == earlier.pings
-            && self.acks >= earlier.acks + ACKS_WITHOUT_PING
+            && self.acks >= earlier.acks + ONE_WAY_PATH_ACKS_MIN
             && self.refutations > earlier.refutations
     }
 }

@@ -28,14 +28,14 @@ impl PathSearch {
     /// Returns the hosts to ask now. `is_reached` tells whether all asked members reach this host.
     pub(super) fn peers_due(
         &mut self,
-        seen: &AttachmentContext,
+        context: &AttachmentContext,
         is_reached: bool,
         now: Instant,
     ) -> Vec<Peer> {
-        let Some(interval) = search_interval(seen, is_reached) else {
+        let Some(interval) = search_interval(context, is_reached) else {
             return Vec::new();
         };
-        let mut lost = Vec::from_iter(&seen.lost);
+        let mut lost = Vec::from_iter(&context.lost);
         lost.sort_by_key(|lost| lost.failed);
         let elapsed = self.last.map_or(Duration::MAX, |last| now - last);
         let latest_loss = lost.iter().find_map(|lost| lost.failed);
@@ -50,9 +50,13 @@ impl PathSearch {
         });
         // While the catalog is stale, also ask the listed members: they may have detached since
         // this host last got the member table.
-        let outdated = seen.reachability_testers(true).filter(|_| !seen.is_current);
+        let outdated = context
+            .reachability_testers(true)
+            .filter(|_| !context.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
-        peers.retain(|peer| peer.address != seen.address && !seen.ran_other_software(&peer.name));
+        peers.retain(|peer| {
+            peer.address != context.address && !context.ran_other_software(&peer.name)
+        });
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
         peers.truncate(PEERS_PER_SEARCH_MAX);
@@ -63,14 +67,14 @@ impl PathSearch {
 }
 
 /// Returns the time between searches; `None` if this host has no reason for one.
-fn search_interval(seen: &AttachmentContext, is_reached: bool) -> Option<Duration> {
-    let is_alone = seen.members.len() == 1;
-    if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
+fn search_interval(context: &AttachmentContext, is_reached: bool) -> Option<Duration> {
+    let is_alone = context.members.len() == 1;
+    if is_alone || !context.is_current || !is_reached && context.has_instances() {
         return Some(URGENT_SEARCH_INTERVAL);
     }
     // Search if a member has died, since it may have been the only link between two parts of the
     // cluster. Only the smaller part needs to search.
-    let has_dead = seen.lost.iter().any(|lost| !lost.has_left);
-    let is_minority = seen.members.len() <= seen.lost.len();
+    let has_dead = context.lost.iter().any(|lost| !lost.has_left);
+    let is_minority = context.members.len() <= context.lost.len();
     (!is_reached || has_dead && is_minority).then_some(SEARCH_INTERVAL)
 }

@@ -20,8 +20,8 @@ use crate::{
     attachment_state::Attachment,
     member_meta, peer_query,
     reachability::{
-        ReachQuery, ReachReport, ReportsByPeer, evaluate_reports, has_instances,
-        problems::for_detached_host, unreachable_instances,
+        ReachQuery, ReachReport, ReportsByPeer, has_instances, problems::adapt_for_detached_host,
+        reachability_from_reports, unreachable_instances,
     },
     status::ClusterStatus,
 };
@@ -52,26 +52,26 @@ pub struct ReachProber {
 impl ReachProber {
     /// Drives the [`AttachmentMachine`] state machine until the future is dropped.
     pub async fn run(self) {
-        let mut decision = AttachmentMachine::new(self.current_context().await, Instant::now());
+        let mut machine = AttachmentMachine::new(self.current_context().await, Instant::now());
         let mut requests = PendingTestRequests::new();
         loop {
             tokio::select! {
-                () = sleep_until(decision.poll_timeout().into()) => {
+                () = sleep_until(machine.poll_timeout().into()) => {
                     self.publish_identity();
-                    decision.handle_timeout(self.current_context().await, Instant::now());
+                    machine.handle_timeout(self.current_context().await, Instant::now());
                 }
                 Some((peer, purpose, report)) = requests.next() => {
-                    decision.handle_report(peer, purpose, report, Instant::now());
+                    machine.handle_report(peer, purpose, report, Instant::now());
                 }
             }
-            while let Some(action) = decision.poll() {
+            while let Some(action) = machine.poll() {
                 match action {
                     Action::Ask(peer, purpose) => {
                         requests.push(Box::pin(self.request_test(peer, purpose)));
                     }
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
                     Action::Change(attachment) => self.apply_attachment(attachment).await,
-                    Action::Join(address) => self.gossip.join_once(address),
+                    Action::Join(address) => self.gossip.join_without_adding_seed(address),
                     Action::Publish(reports) => self.publish_reports(&reports),
                 }
             }
@@ -106,11 +106,11 @@ impl ReachProber {
         purpose: TestPurpose,
     ) -> (Peer, TestPurpose, Option<ReachReport>) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let question = ReachQuery {
+        let query = ReachQuery {
             address: Some(self.own_address()),
             name: us.to_string(),
         };
-        let report = peer_query::query_address(&self.gossip, &us, peer.address, &question).await;
+        let report = peer_query::query_address(&self.gossip, &us, peer.address, &query).await;
         if let Err(error) = &report {
             debug!(peer = peer.name, %error, "no report of a test");
         }
@@ -132,7 +132,7 @@ impl ReachProber {
 
     fn publish_identity(&self) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let identity = member_meta::cluster_of(&us, &self.gossip.members_changed().borrow());
+        let identity = member_meta::cluster_id_of(&us, &self.gossip.members_changed().borrow());
         self.status_tx.send_modify(|cluster| {
             cluster.identity = identity.map(|identity| identity.to_string());
         });
@@ -140,12 +140,14 @@ impl ReachProber {
 
     fn publish_reports(&self, reports: &ReportsByPeer) {
         let catalog = self.view_rx.borrow().catalog.clone();
-        let mut reachability = evaluate_reports(reports, &catalog.hostname, self.own_address());
+        let mut reachability =
+            reachability_from_reports(reports, &catalog.hostname, self.own_address());
         let mut instances = unreachable_instances(reports);
         if *self.attachment_tx.borrow() == Attachment::Detached {
             let has_instances = has_instances(&catalog, &catalog.hostname);
             let problem = reachability.problem.take();
-            reachability.problem = problem.map(|problem| for_detached_host(problem, has_instances));
+            reachability.problem =
+                problem.map(|problem| adapt_for_detached_host(problem, has_instances));
             instances.clear();
         }
         self.status_tx.send_modify(|cluster| {

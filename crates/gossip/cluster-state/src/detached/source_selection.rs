@@ -63,7 +63,7 @@ pub struct SourceSelector {
     /// The largest member list that the current source has reported.
     known: Vec<SourceCandidate>,
     /// A member that the last source lost contact with; it is tried next.
-    witness: Option<SourceCandidate>,
+    next_source: Option<SourceCandidate>,
 }
 
 impl SourceSelector {
@@ -80,7 +80,7 @@ impl SourceSelector {
         // Try a member that has vanished from the last source's member list. Clear `known`, so that
         // the new source's list is not compared with the old one: this host would otherwise
         // alternate between the halves of a split cluster.
-        if let Some(witness) = self.witness.take() {
+        if let Some(witness) = self.next_source.take() {
             self.known.clear();
             self.last = Some(witness.0);
             return Some(witness);
@@ -107,7 +107,7 @@ impl SourceSelector {
     }
 
     /// Handles the member list after a reply from `source`. Returns whether to keep following it.
-    pub fn should_keep(
+    pub fn should_keep_source(
         &mut self,
         source: SourceCandidate,
         members: SourceCandidates,
@@ -121,11 +121,11 @@ impl SourceSelector {
             // The source has lost at least half of its members, so it may itself be cut off or
             // expelled. Switch to one of the members that it lost.
             self.known.retain(|member| !members.all.contains(member));
-            self.witness = self.known.choose(rng).copied();
+            self.next_source = self.known.choose(rng).copied();
         } else if members.all.len() >= self.known.len() {
             self.known = members.all;
         }
-        self.witness.is_none()
+        self.next_source.is_none()
     }
 }
 
@@ -158,7 +158,7 @@ mod tests {
         let rng = &mut rand_pcg::Pcg64Mcg::seed_from_u64(1);
         let mut choice = SourceSelector::default();
         let source = choice.choose(members(1), &[], rng).unwrap();
-        let kept = [1, 4, 3, 2].map(|count| choice.should_keep(source, members(count), rng));
+        let kept = [1, 4, 3, 2].map(|count| choice.should_keep_source(source, members(count), rng));
         assert_eq!(kept, [true, true, true, false]);
         let witness = choice.choose(members(2), &[], rng).unwrap();
         assert!(members(4).all[2..].contains(&witness));

@@ -89,7 +89,7 @@ impl Bench {
 
     fn detached() -> Self {
         let mut bench = Self::unreachable_for(1);
-        assert_eq!(bench.pass(4), [Doubtful, Detached]);
+        assert_eq!(bench.pass(4), [SeemsUnreachable, Detached]);
         bench
     }
 
@@ -170,7 +170,10 @@ fn one_working_path_outweighs_all_failures() {
         bench.connects(working);
         let changes = bench.pass(600);
         assert!(
-            matches!(changes[..], [PartlyReachable] | [Doubtful, PartlyReachable]),
+            matches!(
+                changes[..],
+                [PartlyReachable] | [SeemsUnreachable, PartlyReachable]
+            ),
             "{changes:?}"
         );
     }
@@ -182,7 +185,7 @@ fn host_that_was_reached_outlasts_a_short_outage() {
     bench.connects(1);
     assert_eq!(bench.pass(90), []);
     bench.fails(1);
-    assert_eq!(bench.pass(29), [Doubtful]);
+    assert_eq!(bench.pass(29), [SeemsUnreachable]);
     assert_eq!(bench.pass(2), [Detached]);
 }
 
@@ -190,7 +193,7 @@ fn host_that_was_reached_outlasts_a_short_outage() {
 fn host_with_instances_detaches_only_without_pings() {
     let mut bench = Bench::detached();
     bench.seen.catalog = catalog(0, true);
-    assert_eq!(bench.pass(300), [Doubtful]);
+    assert_eq!(bench.pass(300), [SeemsUnreachable]);
     bench.seen.counts.acks += 20;
     assert_eq!(bench.pass(300), [], "no member accuses it");
     bench.seen.counts.refutations += 1;
@@ -204,7 +207,7 @@ fn host_with_instances_detaches_only_without_pings() {
 #[test]
 fn doubt_outlasts_silent_members_and_ends_with_the_last_one() {
     let mut bench = Bench::unreachable_for(1);
-    assert_eq!(bench.pass(1), [Doubtful]);
+    assert_eq!(bench.pass(1), [SeemsUnreachable]);
     bench.reports.clear();
     assert_eq!(bench.pass(300), []);
     Arc::make_mut(&mut bench.seen.members).truncate(1);
@@ -218,7 +221,7 @@ fn doubt_outlasts_silent_members_and_ends_with_the_last_one() {
 fn path_without_instances_counts_unless_the_server_has_never_connected() {
     let [mut laptop, mut client] = [2, 2].map(Bench::unreachable_for);
     laptop.connects_as(2, tester(2, "a", false));
-    assert_eq!(laptop.pass(4), [Doubtful, Detached]);
+    assert_eq!(laptop.pass(4), [SeemsUnreachable, Detached]);
 
     client.connects_as(2, tester(2, "a", false));
     client.connects(1);

@@ -21,7 +21,7 @@ const DRAINS_FILE: StateFile = StateFile {
     // A stale file is worse than none: the next agent falls back to the drains that the cluster
     // knows only if the file is missing.
     kind: RetentionPolicy::MustBeFresh,
-    loss_effect: "the agent restores only the drains that other hosts know about",
+    consequence_if_lost: "the agent restores only the drains that other hosts know about",
 };
 
 /// This host's drains, as stored in `drains.json`.
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(DRAINS_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(DRAINS_FILE, |directory| {
             DRAINS_FILE.encode(&load(directory).unwrap())
         });
     }

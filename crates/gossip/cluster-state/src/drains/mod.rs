@@ -20,7 +20,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use problem::{Code, Problem};
+use problem::{Problem, ProblemCode};
 use serde::{Deserialize, Serialize};
 use sys::{backoff::Backoff, text::format_timestamp_millis};
 
@@ -86,8 +86,8 @@ impl HostDrain {
         Problem::warning("drain", "this host is drained")
             .because(format!("its instances get no traffic until {end}"))
             .fix("after the maintenance, run")
-            .run("sidecar undrain --host")
-            .with_code(Code::HostDrained)
+            .with_command("sidecar undrain --host")
+            .with_code(ProblemCode::HostDrained)
     }
 }
 
@@ -97,7 +97,7 @@ struct ActiveDrain {
     /// Time of the next check of the wall clock, if the drain has an end.
     check_at: Option<Instant>,
     /// Deadline for discovery to find the instance of a restored drain; `None` once it was found.
-    unclaimed_until: Option<Instant>,
+    discovery_deadline: Option<Instant>,
     /// Until when this agent's wall clock may still be wrong. Set only for a restored drain, whose
     /// end time is based on the previous agent's clock.
     clock_settles_at: Option<Instant>,
@@ -108,7 +108,7 @@ impl ActiveDrain {
         let mut drain = Self {
             until,
             check_at: None,
-            unclaimed_until: None,
+            discovery_deadline: None,
             clock_settles_at: None,
         };
         drain.schedule_check(now);
@@ -138,13 +138,13 @@ struct PendingUndrain {
     /// When the first step (`Unknown`) ends; `None` outside that step.
     step_until: Option<Instant>,
     rounds: u8,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
-const NEW_UNDRAIN: PendingUndrain = PendingUndrain {
+const INITIAL_UNDRAIN_STATE: PendingUndrain = PendingUndrain {
     step_until: None,
     rounds: 0,
-    pauses: UNDRAIN_STEP_BACKOFF,
+    backoff: UNDRAIN_STEP_BACKOFF,
 };
 
 /// All drains of this host.
@@ -152,7 +152,7 @@ const NEW_UNDRAIN: PendingUndrain = PendingUndrain {
 pub(super) struct Drains {
     active: BTreeMap<InstanceKey, ActiveDrain>,
     host: Option<ActiveDrain>,
-    returns: BTreeMap<InstanceKey, PendingUndrain>,
+    pending_undrains: BTreeMap<InstanceKey, PendingUndrain>,
     /// Whether drains are restored from the `Draining` records that peers hold, because the
     /// previous agent stored no file.
     restores_from_records: bool,
@@ -168,7 +168,7 @@ impl Drains {
         let mut drains = Self {
             active: BTreeMap::new(),
             host: None,
-            returns: BTreeMap::new(),
+            pending_undrains: BTreeMap::new(),
             restores_from_records: kept.is_none(),
             changed: false,
             is_stored: kept.is_some(),
@@ -177,7 +177,7 @@ impl Drains {
             let key = (drain.hostname, drain.id);
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
-                drain.unclaimed_until = Some(now.monotonic + RESTORED_DRAIN_TIMEOUT);
+                drain.discovery_deadline = Some(now.monotonic + RESTORED_DRAIN_TIMEOUT);
                 drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLE_TIME);
             }
         }
@@ -214,7 +214,7 @@ impl Drains {
 
     /// Starts a drain, or changes its end time.
     pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Now) {
-        self.returns.remove(&key);
+        self.pending_undrains.remove(&key);
         self.active.insert(key, ActiveDrain::new(until, now));
         self.changed = true;
     }
@@ -245,22 +245,25 @@ impl Drains {
 
     /// Records that discovery has found the instance of a drain restored from disk. If this host
     /// was renamed meanwhile, the drain moves to the instance's new key.
-    pub(super) fn mark_found(&mut self, key: &InstanceKey) {
+    pub(super) fn mark_instance_discovered(&mut self, key: &InstanceKey) {
         let mut unclaimed = self.active.extract_if(.., |(host, id), drain| {
-            drain.unclaimed_until.is_some() && *id == key.1 && *host != key.0
+            drain.discovery_deadline.is_some() && *id == key.1 && *host != key.0
         });
         if let Some((_, drain)) = unclaimed.next() {
             self.active.insert(key.clone(), drain);
             self.changed = true;
         }
         if let Some(drain) = self.active.get_mut(key) {
-            drain.unclaimed_until = None;
+            drain.discovery_deadline = None;
         }
     }
 
     /// Restores the drain of a newly found instance that the cluster lists as draining.
     pub(super) fn restore_from_record(&mut self, key: &InstanceKey, now: Now) {
-        if self.restores_from_records && !self.has_drain(key) && !self.returns.contains_key(key) {
+        if self.restores_from_records
+            && !self.has_drain(key)
+            && !self.pending_undrains.contains_key(key)
+        {
             self.start(key.clone(), None, now);
         }
     }
@@ -270,12 +273,13 @@ impl Drains {
         if self.active.remove(key).is_some() {
             self.changed = true;
         }
-        self.returns.insert(key.clone(), NEW_UNDRAIN);
+        self.pending_undrains
+            .insert(key.clone(), INITIAL_UNDRAIN_STATE);
     }
 
     /// Removes the drain of an instance that has gone.
     pub(super) fn forget(&mut self, key: &InstanceKey) {
-        self.returns.remove(key);
+        self.pending_undrains.remove(key);
         if self.active.remove(key).is_some() {
             self.changed = true;
         }
@@ -284,18 +288,21 @@ impl Drains {
     /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
     /// rounds are used up.
     pub(super) fn start_undrain_round(&mut self, key: &InstanceKey, now: Now) -> bool {
-        let entry = self.returns.entry(key.clone()).or_insert(NEW_UNDRAIN);
+        let entry = self
+            .pending_undrains
+            .entry(key.clone())
+            .or_insert(INITIAL_UNDRAIN_STATE);
         if entry.rounds >= UNDRAIN_ROUNDS_MAX {
             return false;
         }
         entry.rounds += 1;
-        entry.step_until = Some(now.monotonic + entry.pauses.next_delay());
+        entry.step_until = Some(now.monotonic + entry.backoff.next_delay());
         true
     }
 
     /// Whether an undrained instance is in the first step, in which it is announced as `Unknown`.
     pub(super) fn is_in_first_undrain_step(&self, key: &InstanceKey) -> bool {
-        let entry = self.returns.get(key);
+        let entry = self.pending_undrains.get(key);
         entry.is_some_and(|entry| entry.step_until.is_some())
     }
 
@@ -304,7 +311,9 @@ impl Drains {
     pub(super) fn take_due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
-                || drain.unclaimed_until.is_some_and(|at| at <= now.monotonic)
+                || drain
+                    .discovery_deadline
+                    .is_some_and(|at| at <= now.monotonic)
         };
         let over = self.active.iter().filter(|(_, drain)| is_over(drain));
         let over: Vec<InstanceKey> = over.map(|(key, _)| key.clone()).collect();
@@ -315,7 +324,7 @@ impl Drains {
             drain.schedule_check(now);
         }
         let mut steps = Vec::new();
-        for (key, entry) in &mut self.returns {
+        for (key, entry) in &mut self.pending_undrains {
             if entry.step_until.is_some_and(|at| at <= now.monotonic) {
                 entry.step_until = None;
                 steps.push(key.clone());
@@ -327,8 +336,8 @@ impl Drains {
     /// When [`Drains::take_due`] must next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let active = self.active.values().chain(&self.host);
-        let active = active.flat_map(|drain| [drain.check_at, drain.unclaimed_until]);
-        let steps = self.returns.values().map(|entry| entry.step_until);
+        let active = active.flat_map(|drain| [drain.check_at, drain.discovery_deadline]);
+        let steps = self.pending_undrains.values().map(|entry| entry.step_until);
         active.chain(steps).flatten().min()
     }
 
@@ -370,7 +379,7 @@ mod tests {
         let mut next = Drains::new(Some(kept.clone()), now(200));
         assert_eq!(next.list(), kept);
         assert_eq!(next.take_changed(true), None, "nothing to write");
-        next.mark_found(&key("2"));
+        next.mark_instance_discovered(&key("2"));
         assert_eq!(next.take_due(now(699)), (vec![], vec![]));
         assert_eq!(next.take_due(now(700)), (vec![key("2")], vec![]));
         assert!(next.take_changed(true).is_some());
@@ -391,7 +400,7 @@ mod tests {
     fn unclaimed_drain_ends_after_an_hour() {
         let kept = vec![stored("me", "1", None), stored("me", "2", None)];
         let mut drains = Drains::new(Some(kept), now(100));
-        drains.mark_found(&key("2"));
+        drains.mark_instance_discovered(&key("2"));
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
         assert_eq!(drains.take_due(now(3700)).0, [key("1")]);
         assert_eq!(drains.next_deadline(), None);
@@ -435,7 +444,7 @@ mod tests {
     fn drain_survives_a_new_host_name() {
         let kept = stored("localhost", "1", None);
         let mut drains = Drains::new(Some(vec![kept]), now(100));
-        drains.mark_found(&key("1"));
+        drains.mark_instance_discovered(&key("1"));
         assert!(drains.has_drain(&key("1")));
         assert_eq!((drains.list().len(), drains.next_deadline()), (1, None));
     }
@@ -451,9 +460,9 @@ mod tests {
             let mut clock = crate::cluster_time::ClusterClock::default();
             clock.read(boot, 1);
             let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
-            drains.mark_found(&key("1"));
+            drains.mark_instance_discovered(&key("1"));
             assert_eq!(drains.take_due(boot).0, []);
-            drains.handle_clock_jump(clock.read(now(20_005), 1).moved.unwrap());
+            drains.handle_clock_jump(clock.read(now(20_005), 1).jump.unwrap());
             assert_eq!(drains.take_due(now(23_599)).0, []);
             assert_eq!(drains.take_due(now(23_600)).0, [key("1")]);
         }

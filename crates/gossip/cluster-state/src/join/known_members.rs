@@ -35,7 +35,7 @@ const MEMBERS_FILE: StateFile = StateFile {
     // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
     kind: RetentionPolicy::Plain,
-    loss_effect: "the agent finds its cluster only by the seeds",
+    consequence_if_lost: "the agent finds its cluster only by the seeds",
 };
 /// Maximum number of live members in the file; the same limit applies separately to failed members
 /// and to those that left. Reaching any live or failed one is enough to find all others.
@@ -63,11 +63,11 @@ struct MembersFile {
     host: Option<(String, IpAddr)>,
     /// The cluster identity for each recent seed list, newest first.
     #[serde(default)]
-    identities: Vec<IdentityEntry>,
+    identities: Vec<ClusterIdEntry>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct IdentityEntry {
+struct ClusterIdEntry {
     /// Hash of the seed list; see [`hash_seeds`].
     seeds: u32,
     cluster: String,
@@ -232,13 +232,14 @@ impl KnownMembers {
             }
             // The next agent must know the cluster ID and whether there are peers, so changes to
             // these are urgent.
-            let essence = |members: &[Member]| {
+            let urgent_facts = |members: &[Member]| {
                 (
-                    member_meta::cluster_of(&self.name, members),
+                    member_meta::cluster_id_of(&self.name, members),
                     members.len() > 1,
                 )
             };
-            let is_urgent = |newest: &Arc<Vec<Member>>| essence(newest) != essence(&members);
+            let is_urgent =
+                |newest: &Arc<Vec<Member>>| urgent_facts(newest) != urgent_facts(&members);
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 () = sleep(WRITE_INTERVAL_MIN) => {}
@@ -285,11 +286,11 @@ impl KnownMembers {
         if let Some(own) = live.iter().find(|member| member.name == self.name) {
             self.written.host = Some((own.name.clone(), own.addr.ip()));
         }
-        if let Some(cluster) = member_meta::cluster_of(&self.name, live) {
+        if let Some(cluster) = member_meta::cluster_id_of(&self.name, live) {
             let (seeds, cluster) = (hash_seeds(&self.written.seeds), cluster.to_string());
             let identities = &mut self.written.identities;
             identities.retain(|entry| entry.seeds != seeds);
-            identities.insert(0, IdentityEntry { seeds, cluster });
+            identities.insert(0, ClusterIdEntry { seeds, cluster });
             identities.truncate(CLUSTER_IDENTITIES_MAX);
         }
         self.written != before
@@ -428,7 +429,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(MEMBERS_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(MEMBERS_FILE, |directory| {
             MEMBERS_FILE.encode(&directory.load_json::<MembersFile>(MEMBERS_FILE).unwrap())
         });
     }

@@ -85,7 +85,7 @@ pub struct Joiner {
     /// The problem to report for each seed that could not be joined.
     seed_errors: BTreeMap<Seed, Problem>,
     /// The failing seeds that have rejected this host.
-    refusing: BTreeSet<Seed>,
+    rejecting_seeds: BTreeSet<Seed>,
     reporter: Reporter,
     /// Whether seeds were contacted before. The first attempt includes seeds that are members
     /// already: gossip may have announced them, but only an exchange brings their records.
@@ -144,7 +144,7 @@ impl Joiner {
             aliases: AddressAliases::default(),
             joined: BTreeSet::new(),
             seed_errors: BTreeMap::new(),
-            refusing: BTreeSet::new(),
+            rejecting_seeds: BTreeSet::new(),
             has_attempted: false,
             own: BTreeSet::new(),
             reporter: Reporter::default(),
@@ -199,16 +199,16 @@ impl Joiner {
         self.join_missing_seeds().await;
         first_attempt().await;
         let mut backoff = JOIN_BACKOFF;
-        let mut pause = backoff.next_delay();
+        let mut delay = backoff.next_delay();
         while !self.seeds.list.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
-            let due = Instant::now() + pause.mul_f64(jitter);
+            let due = Instant::now() + delay.mul_f64(jitter);
             let mut members = self.gossip.members_changed();
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    Ok(()) = members.changed(), if !self.seed_errors.is_empty() || self.has_only_own_seeds() => {
-                        self.remove_joined_errors().await;
+                    Ok(()) = members.changed(), if !self.seed_errors.is_empty() || self.all_seeds_are_this_host() => {
+                        self.clear_errors_of_joined_seeds().await;
                     }
                     Ok(()) = self.advertise_rx.changed() => {
                         // This host's address has changed. Retry at once, since the seeds may be
@@ -221,12 +221,12 @@ impl Joiner {
             }
             let complete = self.join_missing_seeds().await;
             let alone = self.gossip.members().len() <= 1;
-            pause = next_retry_delay(&mut backoff, complete, alone);
+            delay = next_retry_delay(&mut backoff, complete, alone);
         }
     }
 
     /// Removes the errors of seeds that have joined this host meanwhile.
-    async fn remove_joined_errors(&mut self) {
+    async fn clear_errors_of_joined_seeds(&mut self) {
         for member in self.gossip.members() {
             if let Some(seed) = self.addresses.get(&member.addr) {
                 self.seed_errors.remove(seed);
@@ -239,7 +239,7 @@ impl Joiner {
     async fn join_missing_seeds(&mut self) -> bool {
         let (mut addresses, mut seed_errors) = resolve_seeds(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
-        if self.has_no_address(&addresses) {
+        if self.lacks_address_for_seeds(&addresses) {
             // Do not join yet: a seed would announce this host's loopback address to the cluster.
             let problem = Problem::failed(
                 "seeds",
@@ -281,14 +281,14 @@ impl Joiner {
             reached.extend(BTreeMap::into_values(joined));
         }
         self.has_attempted = true;
-        self.refusing.clear();
+        self.rejecting_seeds.clear();
         if !addresses.is_empty() {
             let missing: Vec<SocketAddr> = addresses.keys().copied().collect();
             let (contacted, errors) = self.join(&missing).await;
             let mut failures = BTreeMap::new();
             for (address, error) in errors {
                 if let Some(seed) = addresses.remove(&address) {
-                    self.refusing
+                    self.rejecting_seeds
                         .extend(error.kind.is_rejection().then(|| seed.clone()));
                     let problem = self.seeds.problem(&seed, error.kind, error.reason);
                     failures.insert(seed, problem);
@@ -312,14 +312,14 @@ impl Joiner {
     }
 
     /// Whether this host has no address at which these seeds could reach it.
-    fn has_no_address(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
+    fn lacks_address_for_seeds(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
         let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own_address(*seed);
         self.advertise_rx.borrow().is_loopback()
             && self.gossip.local_addr().ip().is_unspecified()
             && seeds.keys().any(is_remote)
     }
 
-    fn has_only_own_seeds(&self) -> bool {
+    fn all_seeds_are_this_host(&self) -> bool {
         self.seeds.list.iter().all(|seed| self.own.contains(seed))
     }
 
@@ -335,7 +335,7 @@ impl Joiner {
             SeedStatus {
                 seed: seed.to_string(),
                 joined: self.joined.contains(seed),
-                refuses: problem.is_some() && self.refusing.contains(seed),
+                refuses: problem.is_some() && self.rejecting_seeds.contains(seed),
                 reason: problem.map(|problem| problem.cause.clone()),
                 remedy: problem.map(Problem::remedy_with_command),
             }
@@ -361,9 +361,9 @@ impl Joiner {
             .as_ref()
             .is_some_and(|keys| keys.is_expelled());
         let is_alone =
-            !has_peers && !self.own.is_empty() && self.has_only_own_seeds() && !is_expelled;
+            !has_peers && !self.own.is_empty() && self.all_seeds_are_this_host() && !is_expelled;
         self.reporter
-            .set(problems.chain(is_alone.then(|| self.seeds.alone_problem(has_lost_members))));
+            .set(problems.chain(is_alone.then(|| self.seeds.no_peers_problem(has_lost_members))));
     }
 
     fn is_own_address(&self, address: SocketAddr) -> bool {
@@ -411,7 +411,7 @@ pub fn is_own_address(address: SocketAddr, advertised: IpAddr, bound: SocketAddr
         || address == bound
         || (bound.ip().is_unspecified()
             && address.port() == bound.port()
-            && bind_address::is_present(address.ip()))
+            && bind_address::host_has_address(address.ip()))
 }
 
 #[cfg(test)]

@@ -35,13 +35,13 @@ pub enum SeedErrorKind {
     /// This host needs an invitation: the one it has is unusable, or it was expelled.
     Uninvited,
     /// The seed was expelled.
-    Expelled,
+    SeedExpelled,
     /// This host could not store the gossip keys that it requests.
-    NotStored,
+    KeysNotStored,
     /// The cluster name or gossip label of this host differs from that of the seed.
-    OtherSettings,
+    SettingsMismatch,
     /// The seed does not belong to the cluster whose keys this host has stored.
-    Stranger,
+    SeedInOtherCluster,
     /// This host has the name of a member.
     NameTaken,
 }
@@ -54,16 +54,16 @@ impl SeedErrorKind {
     pub(crate) fn is_rejection(self) -> bool {
         use JoinErrorKind::*;
         match self {
-            Self::Uninvited | Self::OtherSettings => true,
+            Self::Uninvited | Self::SettingsMismatch => true,
             Self::Gossip(
-                ClusterName | Encryption | Label | OtherCluster | Plaintext | NoAnswer | Refused
+                ClusterName | Encryption | Label | OtherCluster | Plaintext | NoResponse | Refused
                 | Reset,
             ) => true,
             Self::Gossip(Unreachable | Timeout | Malformed | Unsupported | Local) => false,
             Self::Unresolved
-            | Self::Expelled
-            | Self::NotStored
-            | Self::Stranger
+            | Self::SeedExpelled
+            | Self::KeysNotStored
+            | Self::SeedInOtherCluster
             | Self::NameTaken => false,
         }
     }
@@ -80,7 +80,7 @@ pub enum JoinLineSource {
 
 impl JoinLineSource {
     /// Returns instructions for applying a newly printed join line, for use in a remedy.
-    pub fn how_to_replace(self) -> &'static str {
+    pub fn replacement_instructions(self) -> &'static str {
         match self {
             Self::Setting => "restart this host's agent with the printed line in SIDECAR_JOIN",
             Self::Stored => "paste its output into `sidecar join` on this host",
@@ -139,7 +139,7 @@ impl Seeds {
         let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
         let problem = match kind {
             // These errors are the same for all seeds, so they are reported once.
-            Uninvited | NotStored | NameTaken => {
+            Uninvited | KeysNotStored | NameTaken => {
                 Problem::failed("seeds", "this host cannot join the cluster")
             }
             _ => Problem::failed("seeds", format!("cannot join seed {seed}")).about(seed),
@@ -155,17 +155,17 @@ impl Seeds {
         let replace = self
             .line
             .unwrap_or(JoinLineSource::Setting)
-            .how_to_replace();
+            .replacement_instructions();
         match kind {
             _ if self.has_api_port(seed) && self.line.is_none() => problem
                 .fix(format!(
                     "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} \
                      unless SIDECAR_BIND_PORT is set on {host}; restart the agent with"
                 ))
-                .run(self.without_api_ports()),
+                .with_command(self.format_with_gossip_ports()),
             Unresolved => problem
                 .fix(format!("{correct}, or add the name to DNS; to test the lookup"))
-                .run(format!("getent hosts {}", shell_quote(host))),
+                .with_command(format!("getent hosts {}", shell_quote(host))),
             Gossip(Unreachable | Timeout) => problem.fix(format!(
                 "start an agent on {host}, {correct}, or open the firewall \
                  for TCP and UDP port {port}"
@@ -178,23 +178,23 @@ impl Seeds {
                 "to move this host to the seed's cluster, list only hosts of that cluster in \
                  {variable} and restart the agent; otherwise {correct}"
             )),
-            OtherSettings => problem.fix("set the same values on both hosts"),
+            SettingsMismatch => problem.fix("set the same values on both hosts"),
             NameTaken => problem.fix(
                 "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; \
                  if it replaces that member, stop the old member's agent",
             ),
-            Stranger => problem
+            SeedInOtherCluster => problem
                 .fix(format!(
                     "if {host} was reinstalled, run the following command on this host, and \
                      paste its output into `sidecar join` on {host}; if this host missed a key \
                      rotation, run it on {host}, and {replace}"
                 ))
-                .run("sudo sidecar invite"),
-            NotStored => problem
+                .with_command("sudo sidecar invite"),
+            KeysNotStored => problem
                 .fix("make that directory writable and persistent, or use the join line from `sidecar join-token`"),
-            Expelled | Uninvited => problem
+            SeedExpelled | Uninvited => problem
                 .fix(format!("run this on a member, and {replace}"))
-                .run("sudo sidecar invite"),
+                .with_command("sudo sidecar invite"),
             // The join line may come from `sidecar join-token` on a seed whose agent was never
             // restarted to use the new key.
             Gossip(_) if self.line.is_some() => problem
@@ -202,9 +202,9 @@ impl Seeds {
                     "run this on {host}, which also activates a key that its agent does not \
                      use yet; if this host still cannot join, {replace}"
                 ))
-                .run("sudo sidecar invite"),
+                .with_command("sudo sidecar invite"),
             // A seed does not respond to a host of another cluster.
-            Gossip(NoAnswer | ClusterName) => problem.fix(format!(
+            Gossip(NoResponse | ClusterName) => problem.fix(format!(
                 "set the same SIDECAR_CLUSTER_NAME ({cluster_name:?} on this host) and \
                  SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW on the seed"
             )),
@@ -217,7 +217,7 @@ impl Seeds {
 
     /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` is
     /// set if it once had peers.
-    pub(crate) fn alone_problem(&self, has_lost_members: bool) -> Problem {
+    pub(crate) fn no_peers_problem(&self, has_lost_members: bool) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {
             return problem
@@ -227,7 +227,7 @@ impl Seeds {
                      automatically; if they are gone for good, add another host; to list the \
                      members",
                 )
-                .run("sidecar members");
+                .with_command("sidecar members");
         }
         let Some(line) = self.line else {
             return problem
@@ -239,12 +239,12 @@ impl Seeds {
             .fix(format!(
                 "start the next host with the same line; or, if the other hosts already form \
                  a cluster, run this on one of them, and {}",
-                line.how_to_replace()
+                line.replacement_instructions()
             ))
-            .run("sudo sidecar invite")
+            .with_command("sudo sidecar invite")
     }
 
-    fn without_api_ports(&self) -> String {
+    fn format_with_gossip_ports(&self) -> String {
         let seeds = self.list.iter().map(|seed| match self.has_api_port(seed) {
             true => Seed {
                 port: self.gossip_port,
@@ -300,7 +300,7 @@ mod tests {
             SeedErrorKind::Gossip(JoinErrorKind::Encryption),
         ];
         let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
-        for problem in problems.into_iter().chain([seeds.alone_problem(false)]) {
+        for problem in problems.into_iter().chain([seeds.no_peers_problem(false)]) {
             let message = problem.to_string();
             assert!(message.contains("sidecar invite"), "{message}");
             assert!(

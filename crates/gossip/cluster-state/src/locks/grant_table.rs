@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Seconds without a renewal after which a lock expires.
 const LOCK_EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
-const PROBE_AFTER_SECONDS: u32 = 3;
+const HOLDER_PROBE_DELAY_SECONDS: u32 = 3;
 /// Maximum number of locks that this host grants at a time.
 const LOCKS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 512;
@@ -57,15 +57,15 @@ struct Lock {
 
 impl GrantTable {
     /// Applies a request and returns the response; `None` if the request exceeds the limits.
-    pub(super) fn apply_request(&mut self, question: &GrantorRequest) -> Option<GrantorResponse> {
+    pub(super) fn apply_request(&mut self, request: &GrantorRequest) -> Option<GrantorResponse> {
         let (GrantorRequest::Lock { job, host, .. } | GrantorRequest::Unlock { job, host }) =
-            question;
+            request;
         let is_of_other = self.locks.get(job).is_some_and(|lock| lock.holder != *host);
-        match question {
+        match request {
             _ if is_of_other => {}
             GrantorRequest::Lock { address, .. } => {
-                let has_room = self.locks.len() < LOCKS_MAX || self.locks.contains_key(job);
-                if !(has_room && is_valid_name(job) && is_valid_name(host)) {
+                let has_capacity = self.locks.len() < LOCKS_MAX || self.locks.contains_key(job);
+                if !(has_capacity && is_valid_name(job) && is_valid_name(host)) {
                     return None;
                 }
                 let lock = Lock {
@@ -88,9 +88,9 @@ impl GrantTable {
     }
 
     /// The holders that have stopped renewing a lock, with their addresses.
-    pub(super) fn silent_holders(&self) -> BTreeMap<String, SocketAddr> {
+    pub(super) fn holders_not_renewing(&self) -> BTreeMap<String, SocketAddr> {
         let locks = self.locks.values();
-        let silent = locks.filter(|lock| lock.silent_seconds >= PROBE_AFTER_SECONDS);
+        let silent = locks.filter(|lock| lock.silent_seconds >= HOLDER_PROBE_DELAY_SECONDS);
         silent
             .map(|lock| (lock.holder.clone(), lock.address))
             .collect()
@@ -102,7 +102,7 @@ impl GrantTable {
         let mut ended = Vec::new();
         self.locks.retain(|job, lock| {
             lock.silent_seconds = match without_agent.contains(&lock.holder) {
-                true => PROBE_AFTER_SECONDS,
+                true => HOLDER_PROBE_DELAY_SECONDS,
                 false => lock.silent_seconds + 1,
             };
             let has_ended = lock.silent_seconds > LOCK_EXPIRY_SECONDS;
@@ -164,11 +164,15 @@ mod tests {
     fn host_without_its_agent_keeps_the_lock_and_has_time_to_renew_it() {
         let mut table = GrantTable::default();
         lock(&mut table, "migrate", "a");
-        assert!(table.silent_holders().is_empty());
+        assert!(table.holders_not_renewing().is_empty());
         assert_eq!(pass(&mut table, 10 * LOCK_EXPIRY_SECONDS, &["a"]), 0);
-        assert!(table.silent_holders().contains_key("a"));
+        assert!(table.holders_not_renewing().contains_key("a"));
         assert_eq!(
-            pass(&mut table, LOCK_EXPIRY_SECONDS - PROBE_AFTER_SECONDS, &[]),
+            pass(
+                &mut table,
+                LOCK_EXPIRY_SECONDS - HOLDER_PROBE_DELAY_SECONDS,
+                &[]
+            ),
             0
         );
         assert_eq!(pass(&mut table, 1, &[]), 1);
@@ -178,8 +182,8 @@ mod tests {
     fn stored_table_and_questions_keep_their_format() {
         let stored = r#"{"locks":{"shop/migrate":{"holder":"a","address":"10.0.0.1:7946"}}}"#;
         let mut table: GrantTable = serde_json::from_str(stored).unwrap();
-        let question = r#"{"lock":{"job":"shop/migrate","host":"b","address":"10.0.0.2:7946"}}"#;
-        let answer = table.apply_request(&serde_json::from_str(question).unwrap());
+        let request = r#"{"lock":{"job":"shop/migrate","host":"b","address":"10.0.0.2:7946"}}"#;
+        let answer = table.apply_request(&serde_json::from_str(request).unwrap());
         assert_eq!(serde_json::to_string(&answer).unwrap(), r#"{"holder":"a"}"#);
         assert_eq!(serde_json::to_string(&table).unwrap(), stored);
     }

@@ -77,16 +77,16 @@ impl GrantorMachine {
     /// Handles a lock request and returns the response; `None` if the request exceeds the limits.
     pub fn handle_request(
         &mut self,
-        question: &GrantorRequest,
+        request: &GrantorRequest,
         now: Instant,
     ) -> Option<GrantorResponse> {
         let earlier = self.table.len();
-        let answer = self.table.apply_request(question);
+        let response = self.table.apply_request(request);
         if self.table.len() != earlier {
             self.actions.push_back(Action::Store);
             self.tick_at.get_or_insert(now + TICK_INTERVAL);
         }
-        answer
+        response
     }
 
     /// Ages the locks by one second if a tick is due, however late the call is. `members` are those
@@ -103,8 +103,8 @@ impl GrantorMachine {
             warn!(job, holder, "a lock expired: its host no longer renews it");
         }
         self.tick_at = (self.table.len() > 0).then(|| now + TICK_INTERVAL);
-        for (host, address) in self.table.silent_holders() {
-            if has_lost_agent(&host, address, members, catalog) {
+        for (host, address) in self.table.holders_not_renewing() {
+            if is_agent_down(&host, address, members, catalog) {
                 self.outstanding_probes += 1;
                 self.actions.push_back(Action::Probe(host, address));
             }
@@ -125,12 +125,7 @@ impl GrantorMachine {
 /// Returns `false` if the agent is alive, since it then renews the locks that it needs. Also
 /// returns `false` if another member has taken over the address, or if the host has left the
 /// cluster, which includes removal by `members --forget`.
-fn has_lost_agent(
-    host: &str,
-    address: SocketAddr,
-    members: &[Member],
-    snapshot: &Snapshot,
-) -> bool {
+fn is_agent_down(host: &str, address: SocketAddr, members: &[Member], snapshot: &Snapshot) -> bool {
     if let Some(member) = members.iter().find(|member| member.name == host) {
         return member.state == NodeState::Suspect;
     }

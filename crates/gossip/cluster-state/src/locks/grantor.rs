@@ -31,7 +31,7 @@ pub(super) const LOCKS_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 4 << 20,
     kind: RetentionPolicy::MustBeFresh,
-    loss_effect: "this host knows the locks of running jobs only once their hosts renew them",
+    consequence_if_lost: "this host knows the locks of running jobs only once their hosts renew them",
 };
 
 /// The locks that this host grants. Cheap to clone.
@@ -56,11 +56,11 @@ impl Grantor {
     }
 
     /// Responds to a lock request from any agent; `None` if the request exceeds the limits. Blocks.
-    pub fn respond(&self, question: &GrantorRequest) -> Option<GrantorResponse> {
+    pub fn respond(&self, request: &GrantorRequest) -> Option<GrantorResponse> {
         let mut granting = lock(&self.granting);
-        let answer = granting.handle_request(question, Instant::now());
+        let response = granting.handle_request(request, Instant::now());
         self.run_actions(&mut granting);
-        answer
+        response
     }
 
     /// Expires locks that their holders no longer renew. Never returns.
@@ -130,12 +130,12 @@ mod tests {
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
         use sys::release_fixtures::{
-            assert_messages_survive, assert_state_survives, gossip_messages,
+            assert_messages_round_trip, assert_state_round_trips, gossip_messages,
         };
-        assert_state_survives(LOCKS_FILE, |directory| {
+        assert_state_round_trips(LOCKS_FILE, |directory| {
             LOCKS_FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });
-        assert_messages_survive::<GrantorRequest>(gossip_messages("lock-question"));
-        assert_messages_survive::<GrantorResponse>(gossip_messages("lock-answer"));
+        assert_messages_round_trip::<GrantorRequest>(gossip_messages("lock-question"));
+        assert_messages_round_trip::<GrantorResponse>(gossip_messages("lock-answer"));
     }
 }

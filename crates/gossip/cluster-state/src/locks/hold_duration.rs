@@ -15,7 +15,7 @@ const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(super) struct LockDemand {
     /// The value that [`Job::starts`] will have after the last granted start.
-    starts_due: u64,
+    expected_starts: u64,
     /// Deadline by which Compose must have started the job after the last grant.
     start_by: Option<Instant>,
     /// Expiry of a deploy lock, which has no container to watch.
@@ -39,9 +39,13 @@ impl LockDemand {
     /// Records that the job's lock was granted. Several commands may run the job at once, so each
     /// grant adds one expected start of the job.
     pub(super) fn record_grant(&mut self, job: &Job, now: Instant) {
-        let is_awaited = self.start_by.is_some_and(|end| now < end);
-        let earlier = if is_awaited { self.starts_due } else { 0 };
-        self.starts_due = earlier.max(job.starts) + 1;
+        let is_start_pending = self.start_by.is_some_and(|end| now < end);
+        let earlier = if is_start_pending {
+            self.expected_starts
+        } else {
+            0
+        };
+        self.expected_starts = earlier.max(job.starts) + 1;
         self.start_by = Some(now + JOB_START_TIMEOUT);
     }
 
@@ -55,9 +59,9 @@ impl LockDemand {
     }
 
     pub(super) fn phase(&self, job: &Job, now: Instant) -> JobPhase {
-        let has_turn = self.deploy_lock_until.is_some_and(|end| now < end);
-        match self.start_by.filter(|_| job.starts < self.starts_due) {
-            _ if job.is_running || has_turn => JobPhase::Running,
+        let has_deploy_lock = self.deploy_lock_until.is_some_and(|end| now < end);
+        match self.start_by.filter(|_| job.starts < self.expected_starts) {
+            _ if job.is_running || has_deploy_lock => JobPhase::Running,
             Some(end) if now < end => JobPhase::Starting,
             Some(_) => JobPhase::Abandoned,
             None => JobPhase::Idle,

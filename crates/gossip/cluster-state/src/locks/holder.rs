@@ -44,7 +44,7 @@ impl LockHolder {
         let mut jobs_rx = self.jobs_rx.clone();
         let mut holding = HolderMachine::new(&self.current_context());
         let (mut reporters, mut overlaps) = (HashMap::new(), Reporter::default());
-        let mut questions = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let holder = &self;
         loop {
             tokio::select! {
@@ -52,18 +52,18 @@ impl LockHolder {
                     Some(request) => holding.handle_request(request, &self.current_context()),
                     None => return,
                 },
-                Ok(()) = jobs_rx.changed() => holding.handle_jobs(&self.current_context()),
-                Some(answered) = questions.next() => {
-                    let (grantor, question, answer): (String, _, _) = answered;
-                    holding.handle_response(&grantor, &question, answer, &self.current_context());
+                Ok(()) = jobs_rx.changed() => holding.handle_jobs_changed(&self.current_context()),
+                Some(answered) = in_flight.next() => {
+                    let (grantor, question, response): (String, _, _) = answered;
+                    holding.handle_response(&grantor, &question, response, &self.current_context());
                 }
                 () = sleep_until_some(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.current_context()),
             }
             while let Some(action) = holding.poll() {
                 match action {
-                    Action::Ask(grantor, question) => questions.push(async move {
-                        let answer = holder.ask_grantor(&grantor, &question).await;
-                        (grantor, question, answer)
+                    Action::Ask(grantor, question) => in_flight.push(async move {
+                        let response = holder.ask_grantor(&grantor, &question).await;
+                        (grantor, question, response)
                     }),
                     Action::Report(lock, problems) => {
                         report_lock_problems(&mut reporters, lock, problems);
@@ -92,18 +92,18 @@ impl LockHolder {
     async fn ask_grantor(
         &self,
         grantor: &str,
-        question: &GrantorRequest,
+        request: &GrantorRequest,
     ) -> Result<GrantorResponse, String> {
         let own = self.views_rx.borrow().catalog.hostname.clone();
         if grantor == &*own {
-            let (own, question) = (self.own.clone(), question.clone());
-            let answer = run_blocking_work(move || own.respond(&question)).await;
-            return answer.ok_or_else(|| "has reached its limit of locks".to_owned());
+            let (own, request) = (self.own.clone(), request.clone());
+            let response = run_blocking_work(move || own.respond(&request)).await;
+            return response.ok_or_else(|| "has reached its limit of locks".to_owned());
         }
         let member = self.gossip.member(grantor);
         let address = member.ok_or("is dead or has left the cluster")?.addr;
-        let answer = peer_query::query_address(&self.gossip, &own, address, question).await;
-        answer.map_err(|error| format!("does not answer at {address}: {error}"))
+        let response = peer_query::query_address(&self.gossip, &own, address, request).await;
+        response.map_err(|error| format!("does not answer at {address}: {error}"))
     }
 }
 

@@ -33,7 +33,7 @@ use super::{
     observation::LockContext,
     problems::{
         concurrent_run_problem, deploy_lock_name, is_deploy_lock, lock_unavailable_problem,
-        waiting_problem,
+        waiting_for_lock_problem,
     },
 };
 
@@ -111,12 +111,12 @@ pub struct HolderMachine {
 
 impl HolderMachine {
     /// Creates the state machine, with no locks held.
-    pub fn new(seen: &LockContext) -> Self {
+    pub fn new(context: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
-            inherit_at: Some(seen.now + LOCK_TAKEOVER_DELAY),
-            scanned_at: seen.now,
-            has_jobs: !seen.jobs.existing.is_empty(),
+            inherit_at: Some(context.now + LOCK_TAKEOVER_DELAY),
+            scanned_at: context.now,
+            has_jobs: !context.jobs.existing.is_empty(),
             actions: VecDeque::new(),
         }
     }
@@ -139,34 +139,34 @@ impl HolderMachine {
     }
 
     /// Queues a request for the next round of its lock.
-    pub fn handle_request(&mut self, request: HolderRequest, seen: &LockContext) {
+    pub fn handle_request(&mut self, request: HolderRequest, context: &LockContext) {
         let name = match &request {
             HolderRequest::Job { job, .. } => job.clone(),
             HolderRequest::DeployLock { service, .. }
             | HolderRequest::ReleaseDeployLock(service) => deploy_lock_name(service),
         };
-        let lock = self.lock_entry(&name, seen.now);
+        let lock = self.lock_entry(&name, context.now);
         lock.requests.push(request);
         lock.is_due = true;
-        self.scan_jobs(seen);
-        self.begin_due_rounds(seen);
+        self.scan_jobs(context);
+        self.begin_due_rounds(context);
     }
 
     /// Handles a change of [`LockContext::jobs`].
-    pub fn handle_jobs(&mut self, seen: &LockContext) {
+    pub fn handle_jobs_changed(&mut self, context: &LockContext) {
         for lock in self.locks.values_mut() {
             lock.is_due = true;
         }
-        self.scan_jobs(seen);
-        self.begin_due_rounds(seen);
+        self.scan_jobs(context);
+        self.begin_due_rounds(context);
     }
 
     /// Begins the rounds that are due.
-    pub fn handle_timeout(&mut self, seen: &LockContext) {
-        if self.next_scan().is_some_and(|due| due <= seen.now) {
-            self.scan_jobs(seen);
+    pub fn handle_timeout(&mut self, context: &LockContext) {
+        if self.next_scan().is_some_and(|due| due <= context.now) {
+            self.scan_jobs(context);
         }
-        self.begin_due_rounds(seen);
+        self.begin_due_rounds(context);
     }
 
     /// Handles the result of an [`Action::Ask`]. An error text is displayed after the grantor's
@@ -174,22 +174,22 @@ impl HolderMachine {
     pub fn handle_response(
         &mut self,
         grantor: &str,
-        question: &GrantorRequest,
-        answer: Result<GrantorResponse, String>,
-        seen: &LockContext,
+        request: &GrantorRequest,
+        response: Result<GrantorResponse, String>,
+        context: &LockContext,
     ) {
-        let (job, rival) = match question {
+        let (job, other_holder) = match request {
             GrantorRequest::Lock { job, host, .. } => (
                 job,
-                answer.map(|answer| answer.holder.filter(|holder| holder != host)),
+                response.map(|response| response.holder.filter(|holder| holder != host)),
             ),
             // If a grantor misses the unlock, the lock expires there because it is not renewed.
             GrantorRequest::Unlock { job, .. } => (job, Ok(None)),
         };
         if let Some(lock) = self.locks.get_mut(job) {
-            lock.handle_response(grantor, rival, seen, &mut self.actions);
+            lock.handle_response(grantor, other_holder, context, &mut self.actions);
         }
-        self.begin_due_rounds(seen);
+        self.begin_due_rounds(context);
     }
 
     fn lock_entry(&mut self, name: &str, now: Instant) -> &mut JobLock {
@@ -209,48 +209,49 @@ impl HolderMachine {
     /// Scans this host's job containers. Tracks the lock of each running job, even without a
     /// request, takes over the previous agent's locks when that is due, and warns about jobs that
     /// may run on two hosts at once.
-    fn scan_jobs(&mut self, seen: &LockContext) {
-        self.scanned_at = seen.now;
-        self.has_jobs = !seen.jobs.existing.is_empty();
-        for (name, job) in &seen.jobs.by_name {
+    fn scan_jobs(&mut self, context: &LockContext) {
+        self.scanned_at = context.now;
+        self.has_jobs = !context.jobs.existing.is_empty();
+        for (name, job) in &context.jobs.by_name {
             if job.is_running {
-                self.lock_entry(name, seen.now)
+                self.lock_entry(name, context.now)
                     .dependencies
                     .clone_from(&job.dependencies);
             }
         }
-        if seen.unavailable_reason().is_none() && self.inherit_at.is_some_and(|due| due <= seen.now)
+        if context.unavailable_reason().is_none()
+            && self.inherit_at.is_some_and(|due| due <= context.now)
         {
-            self.inherit_locks(seen);
+            self.inherit_locks(context);
         }
-        let overlaps = seen
+        let overlaps = context
             .jobs
             .existing
             .iter()
-            .filter_map(|job| seen.overlap_warning(job));
+            .filter_map(|job| context.unlocked_job_warning(job));
         self.actions
             .push_back(Action::ReportOverlaps(overlaps.collect()));
     }
 
     /// Assumes that the previous agent left a lock for each job, so that the locks of exited jobs
     /// are released.
-    fn inherit_locks(&mut self, seen: &LockContext) {
+    fn inherit_locks(&mut self, context: &LockContext) {
         self.inherit_at = None;
-        for (name, job) in &seen.jobs.by_name {
-            let lock = self.lock_entry(name, seen.now);
-            lock.recorded_at
-                .extend(seen.grantors(&job.dependencies).into_keys());
+        for (name, job) in &context.jobs.by_name {
+            let lock = self.lock_entry(name, context.now);
+            lock.granted_by
+                .extend(context.grantors(&job.dependencies).into_keys());
             lock.is_due = true;
         }
     }
 
-    fn begin_due_rounds(&mut self, seen: &LockContext) {
+    fn begin_due_rounds(&mut self, context: &LockContext) {
         for lock in self.locks.values_mut() {
             if lock
                 .next_round_at()
-                .is_some_and(|end| lock.is_due || end <= seen.now)
+                .is_some_and(|end| lock.is_due || end <= context.now)
             {
-                lock.begin_round(seen, &mut self.actions);
+                lock.begin_round(context, &mut self.actions);
             }
         }
         self.locks.retain(|_, lock| lock.is_needed());
@@ -287,9 +288,9 @@ struct JobLock {
     dependencies: Vec<String>,
     demand: LockDemand,
     /// Grantors that may have recorded this host as the holder.
-    recorded_at: BTreeSet<String>,
+    granted_by: BTreeSet<String>,
     /// Reason for the last unsuccessful attempt, and its time.
-    waiting: Option<(Problem, Instant)>,
+    last_failure: Option<(Problem, Instant)>,
 }
 
 impl JobLock {
@@ -302,8 +303,8 @@ impl JobLock {
             attempts: Vec::new(),
             dependencies: Vec::new(),
             demand: LockDemand::default(),
-            recorded_at: BTreeSet::new(),
-            waiting: None,
+            granted_by: BTreeSet::new(),
+            last_failure: None,
         }
     }
 
@@ -315,23 +316,23 @@ impl JobLock {
     }
 
     fn is_needed(&self) -> bool {
-        self.next_round_at().is_none() || !self.recorded_at.is_empty() || self.waiting.is_some()
+        self.next_round_at().is_none() || !self.granted_by.is_empty() || self.last_failure.is_some()
     }
 
-    fn begin_round(&mut self, seen: &LockContext, actions: &mut VecDeque<Action>) {
+    fn begin_round(&mut self, context: &LockContext, actions: &mut VecDeque<Action>) {
         self.is_due = false;
         self.apply_requests();
-        self.waiting
-            .take_if(|(_, since)| seen.now > *since + WAITING_JOB_TTL);
-        let grantors = seen.grantors(&self.dependencies);
+        self.last_failure
+            .take_if(|(_, since)| context.now > *since + WAITING_JOB_TTL);
+        let grantors = context.grantors(&self.dependencies);
         if self.attempts.is_empty() {
-            return self.renew_or_release(grantors, seen, actions);
+            return self.renew_or_release(grantors, context, actions);
         }
-        if let Some(cause) = seen.unavailable_reason() {
-            self.end_attempts(&self.failed_outcome(cause.to_owned()), seen);
-            return self.renew_or_release(grantors, seen, actions);
+        if let Some(cause) = context.unavailable_reason() {
+            self.reply_to_attempts(&self.failed_outcome(cause.to_owned()), context);
+            return self.renew_or_release(grantors, context, actions);
         }
-        self.acquire_from_next(None, grantors, seen, actions);
+        self.ask_next_grantor(None, grantors, context, actions);
     }
 
     fn apply_requests(&mut self) {
@@ -357,22 +358,22 @@ impl JobLock {
 
     /// Requests the lock from the grantor after `previous`. If there is none left, this host has
     /// the lock.
-    fn acquire_from_next(
+    fn ask_next_grantor(
         &mut self,
         previous: Option<&str>,
         grantors: Grantors,
-        seen: &LockContext,
+        context: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
         let Some(next) = grantors.keys().find(|host| Some(host.as_str()) > previous) else {
-            self.end_attempts(
-                &LockOutcome::Granted(seen.overlap_warning(&self.name)),
-                seen,
+            self.reply_to_attempts(
+                &LockOutcome::Granted(context.unlocked_job_warning(&self.name)),
+                context,
             );
-            return self.renew_or_release(grantors, seen, actions);
+            return self.renew_or_release(grantors, context, actions);
         };
-        self.recorded_at.insert(next.clone());
-        actions.push_back(Action::Ask(next.clone(), seen.lock_request(&self.name)));
+        self.granted_by.insert(next.clone());
+        actions.push_back(Action::Ask(next.clone(), context.lock_request(&self.name)));
         self.stage = LockRoundStage::Taking(grantors);
     }
 
@@ -381,21 +382,21 @@ impl JobLock {
     fn handle_response(
         &mut self,
         grantor: &str,
-        rival: Result<Option<String>, String>,
-        seen: &LockContext,
+        other_holder: Result<Option<String>, String>,
+        context: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
         match &mut self.stage {
             LockRoundStage::Resting { .. } => {}
             LockRoundStage::Taking(grantors) => {
                 let grantors = mem::take(grantors);
-                if let Some(refusal) =
-                    self.check_rejection(grantor, &grantors[grantor], rival, seen)
+                if let Some(rejection) =
+                    self.check_rejection(grantor, &grantors[grantor], other_holder, context)
                 {
-                    self.end_attempts(&refusal, seen);
-                    self.renew_or_release(grantors, seen, actions);
+                    self.reply_to_attempts(&rejection, context);
+                    self.renew_or_release(grantors, context, actions);
                 } else {
-                    self.acquire_from_next(Some(grantor), grantors, seen, actions);
+                    self.ask_next_grantor(Some(grantor), grantors, context, actions);
                 }
             }
             LockRoundStage::Settling {
@@ -403,10 +404,10 @@ impl JobLock {
                 other_holders: rivals,
             } => {
                 *outstanding -= 1;
-                if let Ok(Some(rival)) = rival {
-                    rivals.insert(grantor.to_owned(), rival);
+                if let Ok(Some(other_holder)) = other_holder {
+                    rivals.insert(grantor.to_owned(), other_holder);
                 }
-                self.end_round_if_complete(seen.now, actions);
+                self.end_round_if_complete(context.now, actions);
             }
         }
     }
@@ -417,15 +418,19 @@ impl JobLock {
         &self,
         grantor: &str,
         role: &GrantorRole,
-        rival: Result<Option<String>, String>,
-        seen: &LockContext,
+        other_holder: Result<Option<String>, String>,
+        context: &LockContext,
     ) -> Option<LockOutcome> {
-        Some(match (rival, role) {
+        Some(match (other_holder, role) {
             (Ok(None), _) | (Err(_), GrantorRole::Optional) => return None,
-            (Ok(Some(rival)), _) => {
-                let (catalog, members) = (&seen.view.catalog, seen.lock_support());
-                LockOutcome::Held(waiting_problem(
-                    &self.name, &rival, grantor, catalog, &members,
+            (Ok(Some(other_holder)), _) => {
+                let (catalog, members) = (&context.view.catalog, context.lock_support());
+                LockOutcome::Held(waiting_for_lock_problem(
+                    &self.name,
+                    &other_holder,
+                    grantor,
+                    catalog,
+                    &members,
                 ))
             }
             (Err(reason), GrantorRole::Required) => {
@@ -441,26 +446,26 @@ impl JobLock {
         LockOutcome::Failed(lock_unavailable_problem(&self.name, cause))
     }
 
-    fn end_attempts(&mut self, outcome: &LockOutcome, seen: &LockContext) {
+    fn reply_to_attempts(&mut self, outcome: &LockOutcome, context: &LockContext) {
         let job = self.name.as_str();
-        self.waiting = match outcome {
+        self.last_failure = match outcome {
             LockOutcome::Granted(_) => None,
             LockOutcome::Held(problem) | LockOutcome::Failed(problem) => {
-                Some((problem.clone(), seen.now))
+                Some((problem.clone(), context.now))
             }
         };
         for outcome_tx in self.attempts.drain(..) {
             let is_received = outcome_tx.send(outcome.clone()).is_ok();
-            if !is_received || self.waiting.is_some() {
+            if !is_received || self.last_failure.is_some() {
                 continue;
             }
             if is_deploy_lock(job) {
-                self.demand.grant_deploy_lock(seen.now);
+                self.demand.grant_deploy_lock(context.now);
             } else {
                 info!(job, "this host has the lock of a job");
                 // `seen` was captured before this grant, so it cannot already include the job start
                 // that the grant allows.
-                self.demand.record_grant(&seen.job(job), seen.now);
+                self.demand.record_grant(&context.job(job), context.now);
             }
         }
     }
@@ -471,26 +476,26 @@ impl JobLock {
     fn renew_or_release(
         &mut self,
         grantors: Grantors,
-        seen: &LockContext,
+        context: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
         let job = self.name.as_str();
-        let phase = self.demand.phase(&seen.job(job), seen.now);
+        let phase = self.demand.phase(&context.job(job), context.now);
         if phase == JobPhase::Abandoned {
             warn!(
                 job,
                 "releasing the lock of a job that has not started within {JOB_START_TIMEOUT:?}"
             );
         }
-        let (hosts, question): (Vec<String>, _) = match phase {
+        let (hosts, request): (Vec<String>, _) = match phase {
             JobPhase::Starting | JobPhase::Running => {
-                self.recorded_at.extend(grantors.keys().cloned());
-                (grantors.into_keys().collect(), seen.lock_request(job))
+                self.granted_by.extend(grantors.keys().cloned());
+                (grantors.into_keys().collect(), context.lock_request(job))
             }
             JobPhase::Abandoned | JobPhase::Idle => {
                 self.demand = LockDemand::default();
-                let hosts = mem::take(&mut self.recorded_at).into_iter().collect();
-                let (job, host) = (job.to_owned(), seen.hostname().to_owned());
+                let hosts = mem::take(&mut self.granted_by).into_iter().collect();
+                let (job, host) = (job.to_owned(), context.hostname().to_owned());
                 (hosts, GrantorRequest::Unlock { job, host })
             }
         };
@@ -499,9 +504,9 @@ impl JobLock {
             other_holders: BTreeMap::new(),
         };
         for host in hosts {
-            actions.push_back(Action::Ask(host, question.clone()));
+            actions.push_back(Action::Ask(host, request.clone()));
         }
-        self.end_round_if_complete(seen.now, actions);
+        self.end_round_if_complete(context.now, actions);
     }
 
     fn end_round_if_complete(&mut self, now: Instant, actions: &mut VecDeque<Action>) {
@@ -512,11 +517,11 @@ impl JobLock {
         else {
             return;
         };
-        let waiting = self.waiting.iter().map(|(problem, _)| problem.clone());
+        let waiting = self.last_failure.iter().map(|(problem, _)| problem.clone());
         let overlap = rivals
             .values()
             .next()
-            .map(|rival| concurrent_run_problem(&self.name, rival));
+            .map(|other_holder| concurrent_run_problem(&self.name, other_holder));
         actions.push_back(Action::Report(
             self.name.clone(),
             waiting.chain(overlap).collect(),

@@ -10,7 +10,7 @@ use routes::View;
 use super::{
     grant_table::GrantorRequest,
     grantor_selection::{self, Grantors, LockSupport, data_home_of},
-    problems::overlap_warning,
+    problems::unlocked_job_warning,
 };
 use crate::member_meta::{Feature, MemberMeta};
 
@@ -67,9 +67,9 @@ impl LockContext {
         grantor_selection::choose_grantors(homes, &self.lock_support())
     }
 
-    pub(super) fn overlap_warning(&self, job: &str) -> Option<Problem> {
+    pub(super) fn unlocked_job_warning(&self, job: &str) -> Option<Problem> {
         let is_without_lock = self.jobs.without_lock.contains(job);
-        overlap_warning(
+        unlocked_job_warning(
             job,
             is_without_lock,
             &self.view.catalog,

@@ -50,7 +50,7 @@ pub(super) fn lock_unavailable_problem(job: &str, cause: String) -> Problem {
     .fix("if this persists, run `sidecar doctor` on that host")
 }
 
-pub(super) fn waiting_problem(
+pub(super) fn waiting_for_lock_problem(
     job: &str,
     holder: &str,
     grantor: &str,
@@ -59,16 +59,16 @@ pub(super) fn waiting_problem(
 ) -> Problem {
     const HOLDER_AGENT_DOWN_TEXT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
-    let (title, work) = (display_name(job), work_kind(job));
+    let (work_name, work) = (display_name(job), work_kind(job));
     let problem =
-        Problem::warning(PROBLEM_CATEGORY, format!("{title} waits for {holder}")).about(job);
+        Problem::warning(PROBLEM_CATEGORY, format!("{work_name} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
             .because(HOLDER_AGENT_DOWN_TEXT)
             .fix(format!(
                 "start the agent on {holder}; or, if the {work} is no longer running"
             ))
-            .run(format!("sidecar members --forget {}", shell_quote(holder))),
+            .with_command(format!("sidecar members --forget {}", shell_quote(holder))),
         Some(_) => problem
             .because("that host left the cluster while holding the lock")
             .fix("wait until the lock expires"),
@@ -108,7 +108,7 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
 
 /// Returns a warning if other hosts have services of the job's project, and this host or one of
 /// those does not use locks.
-pub(super) fn overlap_warning(
+pub(super) fn unlocked_job_warning(
     job: &str,
     is_without_lock: bool,
     catalog: &Snapshot,

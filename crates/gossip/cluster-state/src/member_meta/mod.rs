@@ -224,33 +224,33 @@ impl<'a> MemberMeta<'a> {
     /// # Errors
     /// The cluster name is too long.
     pub fn encode(&self) -> Result<Bytes, ClusterNameTooLong> {
-        let mut meta = self.required_fields();
+        let mut meta = self.encode_required_fields();
         let bytes = meta.len() + "}".len();
-        let Some(mut room) = META_BYTES_MAX.checked_sub(bytes) else {
+        let Some(mut bytes_left) = META_BYTES_MAX.checked_sub(bytes) else {
             let name = self.cluster_name.to_string();
             return Err(ClusterNameTooLong { name, bytes });
         };
-        let mut if_room = |field: Option<String>| {
+        let mut take_if_fits = |field: Option<String>| {
             let field = field
-                .filter(|field| field.len() <= room)
+                .filter(|field| field.len() <= bytes_left)
                 .unwrap_or_default();
-            room -= field.len();
+            bytes_left -= field.len();
             field
         };
         // If space is short, the fields take priority in this order.
-        let level = if_room((self.level > 0).then(|| level_field(self.level)));
-        let tests_reach = if_room(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
-        let tunnels = if_room(
+        let level = take_if_fits((self.level > 0).then(|| encode_level_field(self.level)));
+        let tests_reach = take_if_fits(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
+        let tunnels = take_if_fits(
             self.tunnels
                 .map(|tunnels| format!("{TUNNELS_FIELD_PREFIX}{}", tunnels as u8)),
         );
-        let host_key = if_room(self.host_key.map(host_key_field));
-        let membership = if_room(self.membership.map(membership_field));
+        let host_key = take_if_fits(self.host_key.map(encode_host_key_field));
+        let membership = take_if_fits(self.membership.map(encode_membership_field));
         let started =
-            if_room(self.started.map(|started| {
+            take_if_fits(self.started.map(|started| {
                 format!(",\"Started\":{}", started.since(Timestamp::EPOCH).as_secs())
             }));
-        let version = if_room(
+        let version = take_if_fits(
             self.version
                 .map(|Version { number, commit }| format!(",\"Version\":\"{number}+{commit}\"")),
         );
@@ -272,7 +272,7 @@ impl<'a> MemberMeta<'a> {
     }
 
     /// Returns the start of the JSON object, with the fields that are never omitted to save space.
-    fn required_fields(&self) -> String {
+    fn encode_required_fields(&self) -> String {
         // Use the same keys in the same order as Go Sidecar, whose `State` is always `Running`.
         let mut meta = String::from("{\"ClusterName\":");
         json::write_json_string(&mut meta, &self.cluster_name);
@@ -314,7 +314,7 @@ impl<'a> MemberMeta<'a> {
         // The first three releases announce no version, but each of them has a different feature
         // level.
         let number = match self.level {
-            0 if self.required_fields().len() + level_field(FEATURE_LEVEL).len()
+            0 if self.encode_required_fields().len() + encode_level_field(FEATURE_LEVEL).len()
                 < META_BYTES_MAX =>
             {
                 "0.1.0"
@@ -329,7 +329,7 @@ impl<'a> MemberMeta<'a> {
     /// Returns the member's zone and region, if it has announced valid ones.
     pub fn locality(&self) -> Option<Locality> {
         let is_known = !(self.zone.is_empty() && self.region.is_empty());
-        let is_valid = Locality::is_name(self.zone) && Locality::is_name(self.region);
+        let is_valid = Locality::is_valid_name(self.zone) && Locality::is_valid_name(self.region);
         (is_known && is_valid).then(|| Locality {
             zone: self.zone.to_owned(),
             region: self.region.to_owned(),
@@ -358,7 +358,7 @@ pub fn is_agent(meta: &[u8]) -> bool {
 
 /// Returns the fingerprint of a member's host key, without parsing the other fields.
 pub fn host_key(meta: &[u8]) -> Option<Fingerprint> {
-    find_string(meta, HOST_KEY_FIELD_PREFIX)?.parse().ok()
+    find_string_field(meta, HOST_KEY_FIELD_PREFIX)?.parse().ok()
 }
 
 /// Whether [`MemberMeta::tunnels`] is set, without parsing the other fields.
@@ -368,31 +368,31 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
 
 /// Returns a member's cluster ID and seed hash, without parsing the other fields.
 pub fn membership(meta: &[u8]) -> Option<ClusterMembership> {
-    parse_membership(find_string(meta, CLUSTER_FIELD_PREFIX)?)
+    parse_membership(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
 /// Returns the identity of the cluster as the member of this name announces it.
-pub fn cluster_of(name: &str, members: &[Member]) -> Option<ClusterId> {
+pub fn cluster_id_of(name: &str, members: &[Member]) -> Option<ClusterId> {
     membership(&members.iter().find(|member| member.name == name)?.meta)?.cluster
 }
 
 /// Returns the string value after the field prefix `start`, without parsing the other fields.
-fn find_string<'a>(meta: &'a [u8], start: &str) -> Option<&'a str> {
+fn find_string_field<'a>(meta: &'a [u8], start: &str) -> Option<&'a str> {
     // Quotes inside other values are escaped, so a match can only be the key.
     let (_, value) = str::from_utf8(meta).ok()?.split_once(start)?;
     Some(value.split_once('"')?.0)
 }
 
 /// Returns the part of the metadata by which a member announces this key.
-pub fn host_key_field(fingerprint: Fingerprint) -> String {
+pub fn encode_host_key_field(fingerprint: Fingerprint) -> String {
     format!("{HOST_KEY_FIELD_PREFIX}{fingerprint}\"")
 }
 
-fn level_field(level: u64) -> String {
+fn encode_level_field(level: u64) -> String {
     format!(",\"Queries\":{level}")
 }
 
-fn membership_field(ClusterMembership { cluster, seeds }: ClusterMembership) -> String {
+fn encode_membership_field(ClusterMembership { cluster, seeds }: ClusterMembership) -> String {
     let cluster = cluster
         .map(|cluster| cluster.to_string())
         .unwrap_or_default();

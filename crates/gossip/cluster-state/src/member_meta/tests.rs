@@ -23,7 +23,8 @@ fn complete(cluster_name: &str) -> MemberMeta<'_> {
 
 #[test]
 fn all_fields_round_trip_and_a_name_cannot_imitate_one() {
-    let imitation = host_key_field(Fingerprint([1; 16])) + ",\"Cluster\":\"1-1\",\"Tunnels\":1";
+    let imitation =
+        encode_host_key_field(Fingerprint([1; 16])) + ",\"Cluster\":\"1-1\",\"Tunnels\":1";
     for name in ["lab", "<lab> \"7\"", &imitation] {
         for meta in [complete(name), MemberMeta::new(name)] {
             let encoded = meta.encode().unwrap();
@@ -60,7 +61,8 @@ fn fields_get_room_in_the_order_of_their_importance() {
         (26, "Queries Tunnels"),
         (11, ""),
     ] {
-        let name = "n".repeat(META_BYTES_MAX - 1 - complete("").required_fields().len() - room);
+        let name =
+            "n".repeat(META_BYTES_MAX - 1 - complete("").encode_required_fields().len() - room);
         let encoded = complete(&name).encode().unwrap();
         let text = str::from_utf8(&encoded).unwrap();
         let present = keys

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    reachability::connect_error,
+    reachability::await_connect_error,
     status::{ClosedPath, ClusterStatus, UnreachablePeer},
 };
 
@@ -40,11 +40,11 @@ pub async fn watch_broken_paths(
     loop {
         tokio::time::sleep(PATH_CHECK_INTERVAL).await;
         unanswered.extend(gossip.take_missed_pings().await);
-        let mut doubted = &failed | &unanswered;
+        let mut peers_to_test = &failed | &unanswered;
         while let Ok(name) = unreached_rx.try_recv() {
-            doubted.insert(name);
+            peers_to_test.insert(name);
         }
-        let tests = doubted
+        let tests = peers_to_test
             .iter()
             .take(TESTED_PEERS_MAX)
             .map(|name| test_path(&gossip, name));
@@ -72,7 +72,7 @@ fn peer_names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
 
 async fn test_path(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     let address = gossip.member(name)?.addr;
-    let reason = connect_error(TcpStream::connect(address)).await?;
+    let reason = await_connect_error(TcpStream::connect(address)).await?;
     Some(UnreachablePeer {
         peer: name.to_owned(),
         address,

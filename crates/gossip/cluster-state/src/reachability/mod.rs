@@ -181,7 +181,7 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
 }
 
 /// Awaits a connection attempt with a timeout, and returns the error message if it fails.
-pub(crate) async fn connect_error<T>(
+pub(crate) async fn await_connect_error<T>(
     connecting: impl Future<Output = io::Result<T>>,
 ) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
@@ -228,10 +228,10 @@ pub fn query_handler(
     view_rx: watch::Receiver<Arc<View>>,
 ) -> impl Fn(ReachQuery) -> Option<ReachReport> {
     let tests = Semaphore::new(CONCURRENT_TESTS_MAX);
-    move |question| {
-        let name = question.name.as_str();
+    move |query| {
+        let name = query.name.as_str();
         let listed = gossip.member(name).map(|member| member.addr);
-        let address = question.address.or(listed)?;
+        let address = query.address.or(listed)?;
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
         let all = direct_endpoints(&view, name);
@@ -252,7 +252,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     let mut tests = JoinSet::new();
     for endpoint in endpoints {
         tests.spawn(async move {
-            let reason = connect_error(half_open::probe(endpoint.address)).await?;
+            let reason = await_connect_error(half_open::probe(endpoint.address)).await?;
             Some(UnreachableEndpoint {
                 id: endpoint.id,
                 service: endpoint.service,
@@ -263,7 +263,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     }
     // Test the gossip port with a normal connection that is closed cleanly. Members log a reset as
     // an error, but recognise a connection without a message as a test.
-    let gossip = connect_error(TcpStream::connect(address)).await;
+    let gossip = await_connect_error(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
@@ -275,7 +275,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
 
 /// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be
 /// cut off themselves.
-pub(crate) fn evaluate_reports(
+pub(crate) fn reachability_from_reports(
     reports: &ReportsByPeer,
     own: &str,
     address: SocketAddr,
@@ -308,17 +308,17 @@ pub(crate) fn unreachable_instances(reports: &ReportsByPeer) -> Vec<UnreachableI
     let is_reachable = reports.values().any(ReachReport::is_success);
     let reports = reports.iter();
     for (peer, report) in reports.filter(|(_, report)| report.is_success() == is_reachable) {
-        for refusal in &report.instances {
+        for failure in &report.instances {
             if instances
                 .iter()
-                .all(|seen| seen.endpoint != refusal.endpoint)
+                .all(|seen| seen.endpoint != failure.endpoint)
             {
                 instances.push(UnreachableInstance {
-                    id: refusal.id.clone(),
-                    service: refusal.service.clone(),
-                    endpoint: refusal.endpoint,
+                    id: failure.id.clone(),
+                    service: failure.service.clone(),
+                    endpoint: failure.endpoint,
                     peer: peer.clone(),
-                    reason: refusal.reason.clone(),
+                    reason: failure.reason.clone(),
                 });
             }
         }
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn host_is_unreachable_only_if_no_peer_can_connect() {
         let address = "10.0.0.1:7946".parse().unwrap();
-        let evaluate = |reports: ReportsByPeer| evaluate_reports(&reports, "own", address);
+        let evaluate = |reports: ReportsByPeer| reachability_from_reports(&reports, "own", address);
         assert_eq!(evaluate([].into()).state, ReachabilityState::Unknown);
         let refused = || report("b", Some("Connection refused"));
         let verdict = evaluate([report("a", None), refused()].into());
@@ -400,11 +400,11 @@ mod tests {
         };
         let report = test_reachability(open, vec![endpoint(open), endpoint(closed)]).await;
         assert_eq!(report.gossip, None);
-        let [refusal] = &report.instances[..] else {
+        let [failure] = &report.instances[..] else {
             panic!("{report:?}");
         };
-        assert_eq!(refusal.endpoint, closed);
-        assert!(refusal.reason.contains("refused"), "{refusal:?}");
+        assert_eq!(failure.endpoint, closed);
+        assert!(failure.reason.contains("refused"), "{failure:?}");
         let unreachable = unreachable_instances(&[("b".to_owned(), report)].into());
         assert_eq!(
             (unreachable[0].peer.as_str(), unreachable[0].endpoint),
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
-        assert_messages_survive::<ReachReport>(gossip_messages("reach-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+        assert_messages_round_trip::<ReachReport>(gossip_messages("reach-answer"));
     }
 }

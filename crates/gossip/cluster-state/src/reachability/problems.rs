@@ -31,7 +31,12 @@ fn connectivity_problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
     (status.reachability.problem.clone().into_iter())
         .chain(peers.map(|peer| outbound_path_problem(own, peer)))
         .chain(closed.into_iter().flatten())
-        .chain(status.unreachable_instances.iter().map(instance_problem))
+        .chain(
+            status
+                .unreachable_instances
+                .iter()
+                .map(unreachable_instance_problem),
+        )
         .collect()
 }
 
@@ -41,7 +46,7 @@ pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> 
     let summary = format!("other hosts cannot connect to {address}");
     let problem = Problem::failed("address", summary).because(reason);
     let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
-    if bind_address::is_present(ip) {
+    if bind_address::host_has_address(ip) {
         return problem.fix(format!(
             "{firewall}, or set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
         ));
@@ -49,12 +54,12 @@ pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> 
     let remedy = format!(
         "no interface has this address: behind NAT, {firewall}; otherwise let the agent choose its address"
     );
-    problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
+    problem.fix(remedy).with_command("SIDECAR_ADVERTISE_IP=")
 }
 
 /// Adapts the problem from [`unreachable_address_problem`] to a detached host. It is a failure only
 /// if the host has instances, and otherwise a warning.
-pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Problem {
+pub(crate) fn adapt_for_detached_host(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services, but cannot provide any",
         problem.cause
@@ -100,7 +105,7 @@ fn outbound_path_problem(own: &str, path: &UnreachablePeer) -> Problem {
         "{reason}; {peer} is running, and requests use other instances if there are any"
     ))
     .fix("check the firewalls between the two hosts, and the route")
-    .run(format!("ip route get {}", address.ip()))
+    .with_command(format!("ip route get {}", address.ip()))
 }
 
 /// Returns one problem for all peers with which datagrams are lost in this direction.
@@ -123,7 +128,7 @@ fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
 
 /// Builds the problem for an instance that peers cannot connect to. The testing peer differs from
 /// round to round, so it is left out of the summary line to keep it stable.
-fn instance_problem(instance: &UnreachableInstance) -> Problem {
+fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
     let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());
     let summary = format!("{service} {id}: other hosts cannot connect to {endpoint}");
@@ -135,7 +140,7 @@ fn instance_problem(instance: &UnreachableInstance) -> Problem {
              firewall; this problem then clears within two minutes; to test the port, run \
              this on another host"
         ))
-        .run(format!("nc -vz {ip} {port}"))
+        .with_command(format!("nc -vz {ip} {port}"))
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl Replica {
         let has_go_peer = self.go_members.iter().any(|member| member != name);
         let buried_after = last_heard.filter(|_| has_go_peer);
         let host = self.snapshot().hosts.get(name);
-        let records = host.into_iter().flat_map(|host| host.origin_records());
+        let records = host.into_iter().flat_map(|host| host.records_as_written());
         let existing = records.filter(|record| {
             !record.is_tombstone() || buried_after.is_some_and(|time| record.updated > time)
         });

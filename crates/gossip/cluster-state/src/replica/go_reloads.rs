@@ -26,7 +26,7 @@ const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// Pending Go Sidecar proxy reloads, one entry per instance that has recently changed its address.
 #[derive(Debug, Default)]
-pub(super) struct GoReloads(BTreeMap<InstanceKey, ScheduledReload>);
+pub(super) struct GoProxyReloads(BTreeMap<InstanceKey, ScheduledReload>);
 
 #[derive(Debug)]
 struct ScheduledReload {
@@ -37,7 +37,7 @@ struct ScheduledReload {
     is_repeated: bool,
 }
 
-impl GoReloads {
+impl GoProxyReloads {
     /// Schedules the Go Sidecar proxy reloads for an instance whose address has changed.
     pub(super) fn schedule(&mut self, key: &InstanceKey, now: Instant) {
         self.0
@@ -77,7 +77,7 @@ impl GoReloads {
 impl Replica {
     /// Makes Go Sidecars reload their proxies if a reload is due, by publishing a dummy tombstone.
     /// One tombstone covers all due reloads.
-    pub(super) fn reload_go_members(&mut self, now: Now) {
+    pub(super) fn trigger_go_proxy_reloads(&mut self, now: Now) {
         let due = self.go_reloads.take_due(now.monotonic);
         // Skip removed instances: their real tombstone already triggers a reload.
         let moved = due.iter().find_map(|key| self.live_record(key));
@@ -94,7 +94,7 @@ impl Replica {
             hostname: self.hostname.clone(),
             status: Status::Tombstone,
             ports: None,
-            traits: Tags::default(),
+            tags: Tags::default(),
             ..Service::clone(moved)
         };
         self.publish_record(tombstone, now, Timestamp::EPOCH);

@@ -46,12 +46,12 @@ impl Replica {
     pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,
-        order: HoldOperation,
+        operation: HoldOperation,
         now: Now,
     ) -> Result<(), TooManyHolds> {
         let index = self.holds.iter().position(|hold| hold.service == service);
         let previous = index.map(|index| self.holds.swap_remove(index));
-        if let HoldOperation::Take { except } = order {
+        if let HoldOperation::Take { except } = operation {
             if self.holds.len() >= HOLDS_MAX {
                 return Err(TooManyHolds);
             }
@@ -70,7 +70,7 @@ impl Replica {
     }
 
     /// Ends expired holds, and re-evaluates the others after an input.
-    pub(crate) fn review_holds(&mut self, now: Now) {
+    pub(crate) fn reevaluate_holds(&mut self, now: Now) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
             let is_suspended = self.must_suspend_hold(hold);
@@ -107,7 +107,7 @@ impl Replica {
             let instances = self.state.claimants(group(hold.service.clone()));
             for instance in instances.filter(|instance| instance.is_alive()) {
                 if !self.hold_covers(hold, instance) {
-                    has_substitute |= self.can_substitute(instance);
+                    has_substitute |= self.can_take_held_traffic(instance);
                 } else if hold.is_suspended {
                     return true;
                 }
@@ -118,9 +118,9 @@ impl Replica {
 
     /// Whether the healthy `instance` can take the traffic of the instances that this host has on
     /// hold.
-    fn can_substitute(&self, instance: &Service) -> bool {
+    fn can_take_held_traffic(&self, instance: &Service) -> bool {
         if instance.hostname != self.hostname {
-            return !instance.traits.has_data() && !instance.lacks_tunnel();
+            return !instance.tags.has_data() && !instance.has_port_without_tunnel();
         }
         // A stopping local instance is no substitute: it is announced as alive only because the new
         // instances are on hold.

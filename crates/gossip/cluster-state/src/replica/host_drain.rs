@@ -23,8 +23,8 @@ impl Replica {
     }
 
     /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
-    pub fn apply_host_drain_command(&mut self, order: DrainOperation, now: Now) {
-        let drain = match order {
+    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, now: Now) {
+        let drain = match operation {
             DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
                 Some(HostDrain { until })

@@ -76,14 +76,14 @@ pub(super) struct LocalInstance {
     refresh_at: Instant,
     /// Start of the current rate-limit window, and how often in it this host has overridden another
     /// host's conflicting record of this instance.
-    pub(super) refuted: Option<(Instant, u8)>,
+    pub(super) recent_refutations: Option<(Instant, u8)>,
 }
 
 /// When an instance crashed, and until when it may still turn out to be its service's last
 /// instance.
 #[derive(Debug, Clone, Copy)]
 struct CrashedInstance {
-    ended: Timestamp,
+    crashed_at: Timestamp,
     /// End of the [`SIMULTANEOUS_CRASH_WINDOW`]: after it, an instance that has been replaced is
     /// not listed again. `None` until the crash is first announced.
     settled_at: Option<Instant>,
@@ -181,7 +181,7 @@ impl LocalInstance {
     ///
     /// A service that was already waiting for the port before the crash does not qualify. Otherwise
     /// a restart loop would hand the port's clients to that service.
-    fn competes_with(&self, other: &Service) -> bool {
+    fn could_be_replaced_by(&self, other: &Service) -> bool {
         if other.name == self.service.name {
             return true;
         }
@@ -192,7 +192,9 @@ impl LocalInstance {
         let ports = ports.filter(|port| port.service_port != 0);
         let mut claims = ports
             .filter_map(|port| other.port_for_service_port(port.service_port, port.protocol()?));
-        claims.any(|claim| claim.claim_state != ClaimState::Waiting || other.created >= crash.ended)
+        claims.any(|claim| {
+            claim.claim_state != ClaimState::Waiting || other.created >= crash.crashed_at
+        })
     }
 
     /// Whether the competing instance `other` replaces this one. When the last instances on two
@@ -202,7 +204,7 @@ impl LocalInstance {
             Status::Tombstone => false,
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
-            _ if self.stays_listed_beside(other) => false,
+            _ if self.stays_listed_despite(other) => false,
             // An unhealthy `other` may have crashed too. If this instance is already listed as the
             // last one, it gives way only to a newer one.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
@@ -214,14 +216,13 @@ impl LocalInstance {
     /// only to Compose services: Compose removes the containers that a project no longer wants, so
     /// a crashed one is still wanted until a newer container on this host replaces it. An instance
     /// with data never stays listed next to another instance.
-    fn stays_listed_beside(&self, other: &Service) -> bool {
+    fn stays_listed_despite(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
-            && self.crash.is_some_and(|crash| other.created >= crash.ended);
-        own.traits.is_in_project()
-            && !own.traits.has_data()
-            && other.name == own.name
-            && !is_successor
+            && self
+                .crash
+                .is_some_and(|crash| other.created >= crash.crashed_at);
+        own.tags.is_in_project() && !own.tags.has_data() && other.name == own.name && !is_successor
     }
 
     /// Whether the instance is announced with a live record rather than a tombstone.
@@ -306,7 +307,7 @@ impl Replica {
         // If the crash was reported before, keep the times recorded then.
         let crash = crashed_at.map(|ended| {
             previous_crash.unwrap_or(CrashedInstance {
-                ended,
+                crashed_at: ended,
                 settled_at: None,
             })
         });
@@ -335,7 +336,7 @@ impl Replica {
             is_found_at_start,
             are_claims_decided: false,
             refresh_at,
-            refuted: None,
+            recent_refutations: None,
         };
         let replaced = self.instances.insert(&key, own);
         if let Some(before) = replaced {
@@ -346,10 +347,10 @@ impl Replica {
             // The container has exited, so its drain ends too.
             self.drains.forget(&key);
         }
-        self.drains.mark_found(&key);
+        self.drains.mark_instance_discovered(&key);
         // The cluster may hold a record from a previous run.
         if let Some(stored) = self.state.record(&key.0, &key.1).cloned()
-            && self.is_older_than_known(&key, &stored)
+            && self.shows_earlier_creation_time(&key, &stored)
             && let Some(own) = self.instances.get_mut(&key)
         {
             own.first_created = stored.created;
@@ -386,11 +387,11 @@ impl Replica {
     pub fn apply_drain_command(
         &mut self,
         id: &str,
-        order: DrainOperation,
+        operation: DrainOperation,
         now: Now,
     ) -> Option<DrainResult> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
-        let until = match order {
+        let until = match operation {
             DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
                 self.drains.start(key.clone(), until, now);
@@ -441,7 +442,7 @@ impl Replica {
 
     /// Returns the record of a local instance; `None` before the first join, and while an undrain
     /// temporarily announces the instance as `Unknown`.
-    pub fn final_record(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn record_if_settled(&self, id: &str) -> Option<&Arc<Service>> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let record = self.state.record(&key.0, &key.1);
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
@@ -464,7 +465,7 @@ impl Replica {
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         if stored.is_some_and(|stored| {
-            stored.status == Status::Draining && !stored.traits.is_held_by_deploy()
+            stored.status == Status::Draining && !stored.tags.is_held_by_deploy()
         }) {
             self.drains.restore_from_record(key, now);
         }
@@ -472,7 +473,7 @@ impl Replica {
 
     /// Re-announces the instances that only serve or stay listed as the last of their service,
     /// after other instances may have changed.
-    pub fn review_fallback_instances(&mut self, now: Now) {
+    pub fn reevaluate_last_instances(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
         }
@@ -497,7 +498,7 @@ impl Replica {
         {
             // A tombstone from the time of the crash or later means that a previous agent has
             // already seen the container being stopped or replaced.
-            let is_over = buried_at.is_some_and(|at| at >= crash.ended);
+            let is_over = buried_at.is_some_and(|at| at >= crash.crashed_at);
             let left = if is_over {
                 Duration::ZERO
             } else {
@@ -511,7 +512,9 @@ impl Replica {
         let own_age = (own.first_created, key.clone());
         let mut services = self.state.snapshot().services();
         own.is_last = !services.any(|other| {
-            own.competes_with(other) && key_of(other) != *key && own.is_replaced_by(other, &own_age)
+            own.could_be_replaced_by(other)
+                && key_of(other) != *key
+                && own.is_replaced_by(other, &own_age)
         });
     }
 
@@ -543,7 +546,7 @@ impl Replica {
         let was_draining = stored
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
-        let shows_failure = own.service.traits.reports_failure_while_draining()
+        let shows_failure = own.service.tags.reports_failure_while_draining()
             && own.service.status == Status::Unhealthy;
         let is_drained = self.is_drained(key);
         let is_held = !is_drained && own.crash.is_none() && self.is_held(&own.service);
@@ -580,12 +583,12 @@ impl Replica {
         };
         self.restore_loopback_ports(&mut record);
         if is_held {
-            record.traits.set_held_by_deploy();
+            record.tags.set_held_by_deploy();
         }
         // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
         // this instance, even if no healthy instance is left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
-            record.traits.clear_fallback();
+            record.tags.clear_fallback();
         }
         self.decide_claims_of(key, now);
         let record = self.with_claim_states(record);
@@ -595,10 +598,10 @@ impl Replica {
         {
             self.go_reloads.schedule(key, now.monotonic);
         }
-        let is_news = stored.is_none_or(|stored| {
-            stored.differs_materially(&record) || self.predates_agent_start(&stored, now)
+        let has_changed = stored.is_none_or(|stored| {
+            stored.differs_ignoring_timestamp(&record) || self.predates_agent_start(&stored, now)
         });
-        if is_news || matches!(if_unchanged, IfUnchanged::Refresh) {
+        if has_changed || matches!(if_unchanged, IfUnchanged::Refresh) {
             self.publish_record(record, now, Timestamp::EPOCH);
         }
     }
@@ -631,8 +634,8 @@ impl Replica {
         let dropped = self.snapshot().newest_dropped_tombstone(&record.hostname);
         let newer_than = stored
             .max(dropped)
-            .map_or(newer_than, |stamp| newer_than.max(stamp));
-        let updated = now.wall.max(newer_than.next());
+            .map_or(newer_than, |timestamp| newer_than.max(timestamp));
+        let updated = now.wall.max(newer_than.next_nanosecond());
         self.last_timestamp = self.last_timestamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
         // Compare with the stored record before `apply_record` replaces it.
@@ -650,7 +653,7 @@ impl Replica {
     /// Replaces a live record by a tombstone that is newer than the record and `newer_than`.
     pub(super) fn write_tombstone(&mut self, key: &InstanceKey, newer_than: Timestamp, now: Now) {
         if let Some(stored) = self.live_record(key) {
-            let tombstone = self.with_final_claim_states(tombstone_of(stored));
+            let tombstone = self.with_tombstone_claim_states(tombstone_of(stored));
             if let Some(own) = self.instances.get(key) {
                 let container = Workload::Named(&own.container_names);
                 self.local_claims

@@ -26,7 +26,7 @@ impl Replica {
 
     /// Re-announces the local instances of the services that the current input has changed, if the
     /// choice between loopback and advertised address may have changed.
-    pub fn review_loopback_ports(&mut self, now: Now) {
+    pub fn reevaluate_loopback_ports(&mut self, now: Now) {
         if self.loopback_ports.is_empty() {
             return;
         }

@@ -41,13 +41,13 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Buckets, CatalogState, Change, FUTURE_TIMESTAMP_MAX, Locality, MergeOutcome, Now, Protocol,
+    Buckets, CatalogState, Change, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome, Now, Protocol,
     RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost,
 };
 use routes::LocalClaims;
 
 use self::{
-    go_reloads::GoReloads,
+    go_reloads::GoProxyReloads,
     holds::TrafficHold,
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
@@ -104,7 +104,7 @@ pub struct ReplicaEffects {
     /// Rejected records, with the reason.
     pub rejected: Vec<(Arc<Service>, RecordRejection)>,
     /// Records under this host's name that another live agent announces.
-    pub foreign: Vec<Arc<Service>>,
+    pub name_conflict_records: Vec<Arc<Service>>,
     /// IDs of the instances whose drain has timed out.
     pub undrained: Vec<String>,
 }
@@ -125,13 +125,13 @@ pub struct Replica {
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Local instances that must be re-announced because the state of one of their ServicePort
     /// claims has changed.
-    outdated: BTreeSet<InstanceKey>,
+    needs_announce: BTreeSet<InstanceKey>,
     /// Members that take a ServicePort without waiting for its current owner: Go Sidecars and older
     /// agents.
-    never_waiting: BTreeSet<String>,
+    members_never_waiting: BTreeSet<String>,
     /// Time since which no other host has used this host's name: the start of this agent, or the
     /// end of the last name conflict. Older records under the name come from a previous run, or
-    /// from a host that has gone. Slightly newer ones may too; see [`Replica::previous_run_until`].
+    /// from a host that has gone. Slightly newer ones may too; see [`Replica::previous_run_timestamp_max`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
@@ -150,7 +150,7 @@ pub struct Replica {
     pending_sources: BTreeSet<SourceName>,
     /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
-    go_reloads: GoReloads,
+    go_reloads: GoProxyReloads,
     /// Whether the first join was attempted. By then, reachable peers have sent the last records
     /// that they know of this host.
     joined: bool,
@@ -169,13 +169,13 @@ impl Replica {
     pub fn new(
         hostname: &str,
         cluster_name: &str,
-        awaited: impl IntoIterator<Item = SourceName>,
+        pending_sources: impl IntoIterator<Item = SourceName>,
         now: Now,
     ) -> Self {
         let mut state = CatalogState::new(hostname, cluster_name);
         state.member_up(hostname, Kind::Ours.expiry_policy(), now);
         Self {
-            pending_sources: awaited.into_iter().collect(),
+            pending_sources: pending_sources.into_iter().collect(),
             joined: false,
             ..Self::from_existing_state(state, now)
         }
@@ -189,8 +189,8 @@ impl Replica {
             state,
             local_claims: LocalClaims::new(&hostname, []),
             loopback_ports: BTreeMap::new(),
-            outdated: BTreeSet::new(),
-            never_waiting: BTreeSet::new(),
+            needs_announce: BTreeSet::new(),
+            members_never_waiting: BTreeSet::new(),
             hostname,
             instances: LocalInstances::default(),
             refreshes: BTreeSet::new(),
@@ -205,7 +205,7 @@ impl Replica {
             cluster_time_offset: ClockOffset::default(),
             pending_sources: BTreeSet::new(),
             go_members: BTreeSet::new(),
-            go_reloads: GoReloads::default(),
+            go_reloads: GoProxyReloads::default(),
             joined: true,
             has_previous_run: false,
             awaits_peers: false,
@@ -262,7 +262,7 @@ impl Replica {
 
     /// Starts or ends the wait for restarting peers, during which instances without a status are
     /// not announced.
-    pub(crate) fn set_awaits_peers(&mut self, awaits_peers: bool, now: Now) {
+    pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: Now) {
         self.awaits_peers = awaits_peers;
         self.announce_all(now);
     }
@@ -344,7 +344,7 @@ impl Replica {
     /// The sender knows these records already. A few changes are gossiped at once, in case they are
     /// new to other members. Many changes mean that this host has missed them and the other members
     /// have not.
-    pub fn merge_exchanged(
+    pub fn merge_exchanged_records(
         &mut self,
         from: Option<&str>,
         records: Vec<impl Into<Arc<Service>>>,
@@ -367,14 +367,19 @@ impl Replica {
         }
         let broadcasts = &mut self.effects.broadcasts;
         if broadcasts.len() > RELAYED_CHANGES_MAX {
-            broadcasts.retain(|news| news.hostname == self.hostname);
+            broadcasts.retain(|broadcast| broadcast.hostname == self.hostname);
         }
         better
     }
 
     /// Merges the records that this host has fetched as a follower. If they are the whole catalog,
     /// all other remote records are dropped, since their tombstones may have expired by now.
-    pub(crate) fn merge_fetched(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
+    pub(crate) fn merge_fetched_records(
+        &mut self,
+        records: Vec<Service>,
+        is_whole: bool,
+        now: Now,
+    ) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
             // Trust the record as if its own host had sent it. A detached host cannot ask that host
@@ -407,7 +412,7 @@ impl Replica {
     ) -> Vec<Arc<Service>> {
         let records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
-        let mut better = self.merge_exchanged(Some(from), records, now);
+        let mut better = self.merge_exchanged_records(Some(from), records, now);
         let ours = self.state.snapshot().records_in_buckets(buckets);
         let lacking =
             ours.filter(|stored| !stored.is_tombstone() && !offered.contains(&key_of(stored)));
@@ -447,7 +452,7 @@ impl Replica {
     /// Handles a member that died or left.
     pub fn member_down(&mut self, name: &str, now: Now) {
         self.go_members.remove(name);
-        self.never_waiting.remove(name);
+        self.members_never_waiting.remove(name);
         let changes = self.state.member_down(name, now);
         self.effects.changes.extend(changes);
     }
@@ -456,9 +461,9 @@ impl Replica {
     pub fn tick(&mut self, now: Now) {
         self.effects.changes.extend(self.state.expire(now));
         self.end_name_conflict(now);
-        self.sweep_claims(now);
-        self.announce_if_start_reached(now);
-        self.reload_go_members(now);
+        self.remove_expired_claims(now);
+        self.reannounce_at_start_time(now);
+        self.trigger_go_proxy_reloads(now);
         if self.drains.is_host_drain_expired(now) {
             self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
@@ -513,7 +518,7 @@ impl Replica {
     /// the records that were dropped. In both cases, a tombstone is re-announced only if it was
     /// dropped.
     pub fn handle_clock_jump(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
-        let limit = self.to_cluster_time(now).wall.plus(FUTURE_TIMESTAMP_MAX);
+        let limit = self.to_cluster_time(now).wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let lost = |stored: &&Arc<Service>| stored.updated > limit;
         let own = self
             .instances
@@ -577,15 +582,15 @@ impl Replica {
     }
 
     /// Whether a status update is enough to broadcast this record.
-    fn is_status_only_change(&self, news: &Service) -> bool {
-        let stored = self.state.record(&news.hostname, &news.id);
-        self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(news))
+    fn is_status_only_change(&self, record: &Service) -> bool {
+        let stored = self.state.record(&record.hostname, &record.id);
+        self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(record))
     }
 
     /// Applies the record of another host, and relays it if it is new.
     fn merge_and_relay(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
         // Compare with the stored record before `apply_record` replaces it.
-        let brief = self.is_status_only_change(&record);
+        let is_status_only = self.is_status_only_change(&record);
         let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
         if is_new {
             // Relay the stored record, since the merge may have kept the status `Draining`. Fall
@@ -593,7 +598,7 @@ impl Replica {
             let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
                 record: stored.unwrap_or(record),
-                is_status_only: brief,
+                is_status_only,
                 received: None,
             });
         }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use catalog::{
-    ClaimState, FUTURE_TIMESTAMP_MAX, Now, RecordAuthor, Service, Status, TOMBSTONE_LIFESPAN,
+    ClaimState, FUTURE_CLOCK_SKEW_MAX, Now, RecordAuthor, Service, Status, TOMBSTONE_LIFESPAN,
     Timestamp,
 };
 
@@ -24,7 +24,7 @@ use super::{InstanceKey, Replica, key_of};
 /// How long another host with this host's name counts as alive after its last sign of life. Each of
 /// its state exchanges is such a sign. They occur every 20 s, or every 2 min in a cluster of a
 /// thousand hosts.
-const CONFLICT_TIMEOUT: Duration = Duration::from_secs(300);
+const NAME_CONFLICT_TTL: Duration = Duration::from_secs(300);
 /// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
 const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum assumed skew between two correctly set clocks.
@@ -50,17 +50,17 @@ enum NameConflictEvidence {
     /// Records under this name that this host did not write.
     Records,
     /// Another address claims this name, and gossip is still checking it.
-    Examined,
+    Suspected,
     /// Another address claims this name, and has responded to gossip's check.
-    Reported,
+    Confirmed,
 }
 
 impl Replica {
     /// Handles a report by gossip that another live host has this name.
     pub fn name_conflict_confirmed(&mut self, now: Now) {
         self.name_conflict = Some(NameConflict {
-            until: now.monotonic + CONFLICT_TIMEOUT,
-            evidence: NameConflictEvidence::Reported,
+            until: now.monotonic + NAME_CONFLICT_TTL,
+            evidence: NameConflictEvidence::Confirmed,
         });
     }
 
@@ -69,7 +69,7 @@ impl Replica {
     pub fn name_conflict_suspected(&mut self, now: Now) {
         self.name_conflict.get_or_insert(NameConflict {
             until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
-            evidence: NameConflictEvidence::Examined,
+            evidence: NameConflictEvidence::Suspected,
         });
     }
 
@@ -77,7 +77,7 @@ impl Replica {
     /// of this host.
     pub fn name_conflict_dismissed(&mut self, now: Now) {
         let examined = |name_conflict: &&mut NameConflict| {
-            name_conflict.evidence == NameConflictEvidence::Examined
+            name_conflict.evidence == NameConflictEvidence::Suspected
         };
         if let Some(name_conflict) = self.name_conflict.as_mut().filter(examined) {
             name_conflict.until = now.monotonic;
@@ -86,12 +86,14 @@ impl Replica {
     }
 
     /// Handles a record by which another host insists on using this name.
-    fn name_conflict_noticed(&mut self, now: Now) {
+    fn handle_conflicting_record(&mut self, now: Now) {
         self.name_conflict = Some(NameConflict {
-            until: now.monotonic + CONFLICT_TIMEOUT,
+            until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: match self.name_conflict {
-                Some(name_conflict) if name_conflict.evidence == NameConflictEvidence::Reported => {
-                    NameConflictEvidence::Reported
+                Some(name_conflict)
+                    if name_conflict.evidence == NameConflictEvidence::Confirmed =>
+                {
+                    NameConflictEvidence::Confirmed
                 }
                 _ => NameConflictEvidence::Records,
             },
@@ -106,7 +108,7 @@ impl Replica {
             .filter(|name_conflict| name_conflict.until <= now.monotonic);
         let Some(name_conflict) = over else { return };
         self.name_conflict = None;
-        if name_conflict.evidence == NameConflictEvidence::Reported {
+        if name_conflict.evidence == NameConflictEvidence::Confirmed {
             self.sole_owner_since = now.wall;
         }
         if name_conflict.evidence != NameConflictEvidence::Records {
@@ -126,9 +128,9 @@ impl Replica {
 
     /// Newest possible timestamp of a record from a previous run. That run's clock may have been
     /// ahead, or may have been set back since, within the limit that peers accept.
-    fn previous_run_until(&self) -> Timestamp {
+    fn previous_run_timestamp_max(&self) -> Timestamp {
         let since = self.cluster_time_offset.translate(self.sole_owner_since);
-        since.plus(FUTURE_TIMESTAMP_MAX)
+        since.plus(FUTURE_CLOCK_SKEW_MAX)
     }
 
     /// Whether a live record that supersedes this host's tombstone is just a delayed record from a
@@ -150,7 +152,9 @@ impl Replica {
     /// Other tombstones are not dated in the future. After a rollback to Go Sidecar, which uses the
     /// current time, such a tombstone would hide the instance until its timestamp has passed.
     fn min_timestamp_after_previous_run(&self, now: Now) -> Timestamp {
-        let above = self.previous_run_until().minus(FUTURE_TIMESTAMP_MAX / 2);
+        let above = self
+            .previous_run_timestamp_max()
+            .minus(FUTURE_CLOCK_SKEW_MAX / 2);
         above.min(self.plausible_timestamp_max(now))
     }
 
@@ -160,7 +164,7 @@ impl Replica {
         if !self.is_startup_complete() || self.name_conflict.is_some() {
             return;
         }
-        let until = self.previous_run_until();
+        let until = self.previous_run_timestamp_max();
         let stale: Vec<InstanceKey> = self
             .state
             .records_of(&self.hostname)
@@ -181,7 +185,7 @@ impl Replica {
         record: Arc<Service>,
         now: Now,
     ) {
-        if self.is_older_than_known(key, &record)
+        if self.shows_earlier_creation_time(key, &record)
             && let Some(own) = self.instances.get_mut(key)
         {
             own.first_created = record.created;
@@ -217,19 +221,21 @@ impl Replica {
         if !record.supersedes(&stored) {
             return;
         }
-        if stored.differs_materially(&record) {
+        if stored.differs_ignoring_timestamp(&record) {
             if self.should_accept_conflicting_record(key, &record, now) {
                 // Report a name conflict only for records under this host's own name. Several hosts
                 // may legitimately announce the instances of a third host, and the next refresh
                 // then shows which record is right.
                 if key.0 == self.hostname {
-                    self.effects.foreign.push(record.clone());
-                    self.name_conflict_noticed(now);
+                    self.effects.name_conflict_records.push(record.clone());
+                    self.handle_conflicting_record(now);
                 }
                 self.apply_without_broadcast(record, now);
                 return;
             }
-            let newer_than = record.updated.max(self.min_timestamp_after_reset(now));
+            let newer_than = record
+                .updated
+                .max(self.min_timestamp_after_clock_reset(now));
             self.publish_record(Service::clone(&stored), now, newer_than);
         } else {
             self.apply_without_broadcast(record, now);
@@ -238,8 +244,9 @@ impl Replica {
 
     /// Whether `record` is a previous run's record of the same local instance, with an earlier
     /// creation time than this agent knows.
-    pub(super) fn is_older_than_known(&self, key: &InstanceKey, record: &Service) -> bool {
-        let is_former = !record.is_tombstone() && record.updated <= self.previous_run_until();
+    pub(super) fn shows_earlier_creation_time(&self, key: &InstanceKey, record: &Service) -> bool {
+        let is_former =
+            !record.is_tombstone() && record.updated <= self.previous_run_timestamp_max();
         let own = self.instances.get(key).filter(|_| is_former);
         own.is_some_and(|own| {
             let as_old = Service {
@@ -269,20 +276,20 @@ impl Replica {
         };
         let lately = |since: &Instant| now.monotonic < *since + REFUTATIONS_WINDOW;
         let (since, count) = own
-            .refuted
+            .recent_refutations
             .filter(|(since, _)| lately(since))
             .unwrap_or((now.monotonic, 0));
         if count >= REFUTATIONS_MAX || self.name_conflict.is_some() {
             return true;
         }
-        own.refuted = Some((since, count + 1));
+        own.recent_refutations = Some((since, count + 1));
         false
     }
 
     /// Returns the timestamp that a new record must exceed to supersede everything this host issued
     /// before its clock went back, capped at what peers accept. This keeps this host's own old
     /// records, and peers' responses to the new record, from being mistaken for another host's.
-    fn min_timestamp_after_reset(&self, now: Now) -> Timestamp {
+    fn min_timestamp_after_clock_reset(&self, now: Now) -> Timestamp {
         self.echo_timestamp_max
             .min(self.plausible_timestamp_max(now))
     }
@@ -292,7 +299,7 @@ impl Replica {
     fn plausible_timestamp_max(&self, now: Now) -> Timestamp {
         self.to_cluster_time(now)
             .wall
-            .plus(FUTURE_TIMESTAMP_MAX / 2)
+            .plus(FUTURE_CLOCK_SKEW_MAX / 2)
     }
 
     /// Handles a peer's record of an instance of this host that discovery does not know.
@@ -315,24 +322,24 @@ impl Replica {
         let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
             true => self.is_from_previous_run(&record, now),
-            false => record.updated <= self.previous_run_until(),
+            false => record.updated <= self.previous_run_timestamp_max(),
         };
         let is_stale = late || forgotten;
         let echo = known_dead && record.updated <= self.echo_timestamp_max;
         let alive = !record.is_tombstone();
         if alive && known_dead && !is_stale && !echo {
-            self.name_conflict_noticed(now);
+            self.handle_conflicting_record(now);
         }
         let buried = alive
             && (is_stale || echo)
             && self.is_startup_complete()
             && self.name_conflict.is_none();
         if alive && !buried && self.is_startup_complete() {
-            self.effects.foreign.push(record.clone());
+            self.effects.name_conflict_records.push(record.clone());
         }
         self.apply_without_broadcast(record.clone(), now);
         if buried {
-            let mut newer_than = self.min_timestamp_after_reset(now);
+            let mut newer_than = self.min_timestamp_after_clock_reset(now);
             if known_dead {
                 newer_than = newer_than.max(self.min_timestamp_after_previous_run(now));
             }

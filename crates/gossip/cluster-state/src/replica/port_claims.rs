@@ -9,7 +9,7 @@ use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Work
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
-/// Maximum number of passes in one call of [`Replica::review_claims`]. Several are needed because
+/// Maximum number of passes in one call of [`Replica::reevaluate_claims`]. Several are needed because
 /// one decision can trigger another: a service gives up a port, a second one takes it, and a third
 /// records the new holder.
 const CLAIM_REVIEW_ROUNDS_MAX: usize = 8;
@@ -40,20 +40,23 @@ impl Replica {
 
     /// Records whether a member takes ServicePorts without waiting for their current owner, as Go
     /// Sidecars and older agents do.
-    pub fn set_member_claims_never_wait(&mut self, name: &str, never_waits: bool) {
+    pub fn set_member_skips_port_wait(&mut self, name: &str, never_waits: bool) {
         if never_waits {
-            self.never_waiting.insert(name.to_owned());
+            self.members_never_waiting.insert(name.to_owned());
         } else {
-            self.never_waiting.remove(name);
+            self.members_never_waiting.remove(name);
         }
     }
 
     /// Re-evaluates the claims affected by the current input's changes or by a timeout, and
     /// announces their new states.
-    pub fn review_claims(&mut self, now: Now) {
+    pub fn reevaluate_claims(&mut self, now: Now) {
         let mut observed = 0;
         for _ in 0..CLAIM_REVIEW_ROUNDS_MAX {
-            let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
+            let mut due = BTreeSet::from_iter(
+                self.local_claims
+                    .take_claims_with_expired_wait(now.monotonic),
+            );
             for change in &self.effects.changes[observed..] {
                 // Treat the tombstone of a static instance as the end of that instance, even if
                 // only the previous agent announced it. A static instance is identified by its
@@ -66,20 +69,22 @@ impl Replica {
                     );
                 }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
-                let has_rival = |claim: &PortClaim| self.state.has_conflict(claim);
-                due.extend(
-                    self.local_claims
-                        .observe_catalog_change(change, is_own, has_rival, now),
-                );
+                let has_conflict = |claim: &PortClaim| self.state.has_conflict(claim);
+                due.extend(self.local_claims.observe_catalog_change(
+                    change,
+                    is_own,
+                    has_conflict,
+                    now,
+                ));
             }
             observed = self.effects.changes.len();
             for claim in due {
                 self.decide_claim(&claim, None, now);
             }
-            if self.outdated.is_empty() {
+            if self.needs_announce.is_empty() {
                 return;
             }
-            for key in std::mem::take(&mut self.outdated) {
+            for key in std::mem::take(&mut self.needs_announce) {
                 self.announce(&key, now);
             }
         }
@@ -98,7 +103,7 @@ impl Replica {
                 && !self.local_claims.is_contested(&claim, now.monotonic);
             self.decide_claim(&claim, is_plain.then_some(key), now);
         }
-        self.outdated.remove(key);
+        self.needs_announce.remove(key);
     }
 
     /// Decides whether a local service holds a ServicePort or waits for it. If `only` is given,
@@ -128,8 +133,9 @@ impl Replica {
             // of local claimants, because a local instance's record under its former name may look
             // like a conflicting claim too.
             let waiting = self.state.claimants(ClaimantGroup::Waiting(protocol, port));
-            let rivals = waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
-            records.extend(rivals.take(own.len() + 1));
+            let conflicting =
+                waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
+            records.extend(conflicting.take(own.len() + 1));
         }
         // The current holder of a port normally keeps it. It gets no such precedence if it was
         // merely faster when several hosts started together, if it runs on this host, or if its
@@ -141,29 +147,29 @@ impl Replica {
         let may_be_junior = |holder: &Service| {
             is_common_start
                 || holder.hostname == self.hostname
-                || self.never_waiting.contains(&holder.hostname)
+                || self.members_never_waiting.contains(&holder.hostname)
         };
         let local_claims = &mut self.local_claims;
         if local_claims.decide_claim(claim, &contenders, &records, may_be_junior, now.monotonic) {
-            self.outdated
+            self.needs_announce
                 .extend(own.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
     /// Returns a local record with the current claim states of its ports.
     pub(super) fn with_claim_states(&self, record: Service) -> Service {
-        self.with_claim_states_by(record, |local_state| Some(local_state.claim_state()))
+        self.map_claim_states(record, |local_state| Some(local_state.claim_state()))
     }
 
     /// Returns a local tombstone with claim states that tell other hosts whether to reserve its
     /// ports.
-    pub(super) fn with_final_claim_states(&self, tombstone: Service) -> Service {
-        self.with_claim_states_by(tombstone, |local_state| {
+    pub(super) fn with_tombstone_claim_states(&self, tombstone: Service) -> Service {
+        self.map_claim_states(tombstone, |local_state| {
             (local_state == LocalClaimState::Untried).then_some(ClaimState::Waiting)
         })
     }
 
-    fn with_claim_states_by(
+    fn map_claim_states(
         &self,
         mut record: Service,
         claim_state_of: impl Fn(LocalClaimState) -> Option<ClaimState>,
@@ -180,7 +186,7 @@ impl Replica {
     }
 
     /// Removes the expired ServicePort claims of instances that no longer exist.
-    pub(super) fn sweep_claims(&mut self, now: Now) {
+    pub(super) fn remove_expired_claims(&mut self, now: Now) {
         let in_use = || self.instances.values().flat_map(claims_of).collect();
         self.local_claims.sweep_expired(in_use, now.monotonic);
     }

@@ -20,7 +20,7 @@ use super::{Replica, key_of};
 
 /// How far in the future an agent's announced start time may be. A later one comes from a wrong
 /// clock, and is not used to decide whether records are outdated.
-const START_AHEAD_MAX: Duration = Duration::from_secs(5);
+const FUTURE_START_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
 #[derive(Debug, Clone, Copy)]
@@ -65,10 +65,10 @@ impl Replica {
         let booted = now
             .wall
             .minus(length + now.monotonic.saturating_duration_since(at));
-        let is_in_doubt =
+        let may_have_stale_port =
             record.is_alive() && record.has_ephemeral_port() && record.updated < booted;
         let may_write = self.joined && self.name_conflict.is_none();
-        if is_in_doubt && may_write && !self.instances.contains_key(&key_of(record)) {
+        if may_have_stale_port && may_write && !self.instances.contains_key(&key_of(record)) {
             let unknown = Service {
                 status: Status::Unknown,
                 ..record.clone()
@@ -82,7 +82,7 @@ impl Replica {
     pub fn member_started(&mut self, name: &str, started: Timestamp, now: Now) {
         if name == self.hostname {
             self.start = Some(AgentStart::new(started, now));
-        } else if started <= now.wall.plus(START_AHEAD_MAX) {
+        } else if started <= now.wall.plus(FUTURE_START_TIME_TOLERANCE) {
             let changes = self.state.member_returned(name, started, now);
             self.effects.changes.extend(changes);
         }
@@ -97,7 +97,7 @@ impl Replica {
 
     /// Re-announces the local records when the cluster's time reaches a start time that was in the
     /// future. From then on, peers trust that start time.
-    pub(super) fn announce_if_start_reached(&mut self, now: Now) {
+    pub(super) fn reannounce_at_start_time(&mut self, now: Now) {
         let Some(start) = self.start else {
             return;
         };

@@ -3,7 +3,7 @@ use catalog::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
 
 use super::*;
 use crate::drains::DrainOperation;
-use crate::test_cluster::{checked, now, service};
+use crate::test_cluster::{checked_update, now, service};
 use health::LocalUpdate;
 
 /// A replica wrapper whose input methods return their effects.
@@ -97,7 +97,7 @@ impl TestReplica {
     ) -> ReplicaEffects {
         let input = |replica: &mut Replica| {
             replica.merge_remote(record, now(seconds));
-            replica.review_fallback_instances(now(seconds));
+            replica.reevaluate_last_instances(now(seconds));
         };
         self.input(input).1
     }
@@ -245,7 +245,13 @@ fn record_of_a_conflicting_host_is_reported_and_kept() {
     let mut replica = settled();
     // Not from a previous run with a clock that was ahead: peers would have rejected that record.
     let effects = replica.remote(service("me", "x", 705, Alive), now(705));
-    assert_eq!((effects.foreign.len(), effects.broadcasts.len()), (1, 0));
+    assert_eq!(
+        (
+            effects.name_conflict_records.len(),
+            effects.broadcasts.len()
+        ),
+        (1, 0)
+    );
     assert_eq!(status_of(&replica, "me", "x"), Some(Alive));
 }
 
@@ -253,12 +259,12 @@ fn record_of_a_conflicting_host_is_reported_and_kept() {
 #[test]
 fn another_announcer_of_a_third_host_is_no_name_conflict() {
     let mut replica = settled();
-    replica.local(checked(service("node-a", "1", 0, Alive)), now(200));
+    replica.local(checked_update(service("node-a", "1", 0, Alive)), now(200));
     for (at, refutations) in [(201, 1), (202, 1), (203, 1), (204, 0)] {
         let other = service("node-a", "1", at, Unhealthy);
         let effects = replica.remote(other, now(at));
         assert_eq!(effects.broadcasts.len(), refutations, "{at}");
-        assert!(effects.foreign.is_empty());
+        assert!(effects.name_conflict_records.is_empty());
     }
     assert_eq!(status_of(&replica, "node-a", "1"), Some(Unhealthy));
     // Each host announces its own view again with the next refresh.
@@ -286,18 +292,24 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     buried(&effects, 900);
     let effects = replica.remote(service("me", "third", 1200, Alive), now(1003));
     buried(&effects, 1200);
-    assert!(effects.foreign.is_empty());
+    assert!(effects.name_conflict_records.is_empty());
     let tombstone = effects.broadcasts[0].updated;
     let effects = replica.remote(service("me", "third", 1250, Alive), now(1003));
-    assert!(effects.broadcasts.is_empty() && effects.foreign.is_empty());
+    assert!(effects.broadcasts.is_empty() && effects.name_conflict_records.is_empty());
     assert_eq!(status_of(&replica, "me", "third"), Some(Tombstone));
     // A live host repeats its record, which is then accepted.
     let repeated = Service {
-        updated: tombstone.next(),
+        updated: tombstone.next_nanosecond(),
         ..service("me", "third", 0, Alive)
     };
     let effects = replica.remote(repeated, now(1004));
-    assert_eq!((effects.broadcasts.len(), effects.foreign.len()), (0, 1));
+    assert_eq!(
+        (
+            effects.broadcasts.len(),
+            effects.name_conflict_records.len()
+        ),
+        (0, 1)
+    );
     assert_eq!(status_of(&replica, "me", "third"), Some(Alive));
     // From a host that was unreachable for an hour.
     let mut replica = settled();
@@ -323,7 +335,10 @@ fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
     assert_eq!(late.broadcasts[0].status, Tombstone);
     // A peer with a clock that is ahead has declared the host dead.
     let refuted = replica.remote(service("me", "1", 150, Tombstone), now(104));
-    assert_eq!(refuted.broadcasts[0].updated, now(150).wall.next());
+    assert_eq!(
+        refuted.broadcasts[0].updated,
+        now(150).wall.next_nanosecond()
+    );
     let checked = replica.check("2", Alive, 105);
     for (effects, at) in [(listed, 102), (late, 103), (checked, 105)] {
         assert_eq!(effects.broadcasts[0].updated, now(at).wall);
@@ -423,7 +438,7 @@ fn unchanged_records_are_refreshed_for_a_go_sidecar() {
 #[test]
 fn records_of_a_non_member_host_are_refreshed() {
     let mut replica = settled();
-    replica.local(checked(service("node-7", "1", 0, Alive)), now(101));
+    replica.local(checked_update(service("node-7", "1", 0, Alive)), now(101));
     assert_eq!(replica.tick(now(161)).broadcasts.len(), 1);
     assert_eq!(status_of(&replica, "node-7", "1"), Some(Alive));
 }
@@ -449,7 +464,7 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
     replica.drain("1", None, now(102));
     for (result, announced) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
         let mut service = service("me", "1", 0, result);
-        service.traits.set_sticky(&catalog::StickyMode::OwnCookie);
+        service.tags.set_sticky(&catalog::StickyMode::OwnCookie);
         let update = LocalUpdate::Present {
             service,
             checked: true,
@@ -693,7 +708,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let (done, effects) = replica.undrain("1", now(103));
     assert_eq!(done.unwrap().status, Alive, "the final status");
     assert_eq!(effects.broadcasts[0].status, Unknown);
-    assert_eq!(replica.final_record("1"), None);
+    assert_eq!(replica.record_if_settled("1"), None);
     go.receive(&effects.broadcasts[0]);
     // A check between the steps has no effect.
     let checked = replica.check("1", Alive, 103);
@@ -701,7 +716,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let effects = replica.tick(now(104));
     assert_eq!(effects.broadcasts[0].status, Alive);
     assert_eq!(go.receive(&effects.broadcasts[0]).status, Alive);
-    assert!(replica.final_record("1").is_some());
+    assert!(replica.record_if_settled("1").is_some());
 }
 
 #[test]
@@ -719,7 +734,7 @@ fn undrain_steps_are_repeated_if_a_go_sidecar_misses_one() {
     // The Go peer relays the record with this host's timestamp.
     let effects = replica.remote(echo.clone(), now(104));
     assert_eq!(effects.broadcasts[0].status, Unknown);
-    assert!(effects.foreign.is_empty());
+    assert!(effects.name_conflict_records.is_empty());
     go.receive(&effects.broadcasts[0]);
     // An earlier echo does not restart the steps.
     assert!(replica.remote(echo, now(105)).broadcasts.is_empty());
@@ -819,7 +834,7 @@ fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
     let mut replica = settled();
     replica.check("1", Alive, 101);
     let mut own = service("me", "1", 0, Unhealthy);
-    own.traits.set_project("web");
+    own.tags.set_project("web");
     replica.local(
         LocalUpdate::Crashed {
             service: own,
@@ -846,7 +861,7 @@ fn one_of_two_instances_that_crash_together_is_shown() {
             let mut service = service(["me", "you"][host], "1", 0, update);
             service.created = now(host as u64).wall;
             let update = match update {
-                Alive => checked(service),
+                Alive => checked_update(service),
                 _ => LocalUpdate::Crashed {
                     service,
                     ended: now(101).wall,
@@ -887,7 +902,7 @@ fn restarted_agent_distinguishes_crash_from_stop() {
     for id in ["1", "2"] {
         next.local(crashed(id, 102), now(300));
     }
-    next.merge_exchanged(None, records, now(301));
+    next.merge_exchanged_records(None, records, now(301));
     next.joined(now(302));
     assert_eq!(status_of(&next, "me", "1"), Some(Tombstone));
     assert_eq!(status_of(&next, "me", "2"), Some(Unhealthy));
@@ -897,12 +912,12 @@ fn restarted_agent_distinguishes_crash_from_stop() {
 fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let mut replica = settled();
     let mut failing = service("me", "1", 0, Unhealthy);
-    failing.traits.set_fallback();
-    failing.traits.set_sticky(&catalog::StickyMode::OwnCookie);
+    failing.tags.set_fallback();
+    failing.tags.set_sticky(&catalog::StickyMode::OwnCookie);
     let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);
-        record.traits.is_fallback()
+        record.tags.is_fallback()
     };
     let running = LocalUpdate::Present {
         service: failing.clone(),

@@ -8,7 +8,9 @@ use std::{
 use catalog::{ExpiryPolicy, Snapshot};
 use sys::backoff::Backoff;
 
-use super::{AckResult, AckSubject, Confirmation, ExpectedRecord, RoutedState, StoredRecord};
+use super::{
+    AckResult, AckSubject, AppliedRoutes, Confirmation, ExpectedRecord, RecordRoutingState,
+};
 use crate::drains::InstanceKey;
 
 /// Backoff before a request is repeated.
@@ -44,12 +46,12 @@ impl AckPeers {
     ) -> Self {
         let is_routing = matches!(subject, AckSubject::Routing(_));
         let mut peers = Self::default();
-        for (name, upkeep) in &snapshot.members {
+        for (name, expiry_policy) in &snapshot.members {
             if **name == *snapshot.hostname {
                 continue;
             }
             let name = name.to_string();
-            if *upkeep == ExpiryPolicy::Membership && (!is_routing || supports(&name)) {
+            if *expiry_policy == ExpiryPolicy::Membership && (!is_routing || supports(&name)) {
                 peers.to_ask.push(name);
             } else {
                 peers.not_asked.push(name);
@@ -67,18 +69,18 @@ struct AckQuery {
     until: Instant,
     /// Whether this host has started to send the requests. It starts only once the record to
     /// confirm has its final status.
-    is_asked: bool,
+    has_started: bool,
     /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,
     /// The result so far.
-    applied: AckResult,
+    result: AckResult,
 }
 
 /// A peer's request, to be answered once the data plane has applied the records.
 #[derive(Debug)]
 struct PendingAck {
     to: String,
-    number: u64,
+    query_id: u64,
     expected: Vec<ExpectedRecord>,
     /// Expiry of the request.
     until: Instant,
@@ -95,7 +97,7 @@ pub(crate) enum AckOutput {
         /// Name of the host.
         to: String,
         /// ID of the confirmation query.
-        number: u64,
+        query_id: u64,
         /// What the host has to confirm.
         subject: AckSubject,
     },
@@ -104,14 +106,14 @@ pub(crate) enum AckOutput {
         /// Name of the peer.
         to: String,
         /// ID of the peer's confirmation query.
-        number: u64,
+        query_id: u64,
     },
     /// Report the result of a confirmation query.
     Done {
         /// ID of the confirmation query.
-        number: u64,
+        query_id: u64,
         /// Which hosts have confirmed, and which have not.
-        applied: AckResult,
+        result: AckResult,
     },
 }
 
@@ -120,7 +122,7 @@ pub(crate) enum AckOutput {
 pub(crate) struct RouteAcks {
     queries: BTreeMap<u64, AckQuery>,
     pending_acks: VecDeque<PendingAck>,
-    routed: RoutedState,
+    applied_routes: AppliedRoutes,
     next_burst: Option<Instant>,
 }
 
@@ -128,7 +130,7 @@ impl RouteAcks {
     /// Starts a confirmation query that covers this host (`us`) and `peers`.
     pub(crate) fn start_query(
         &mut self,
-        number: u64,
+        query_id: u64,
         subject: AckSubject,
         within: Duration,
         us: &str,
@@ -142,38 +144,39 @@ impl RouteAcks {
         for name in peers.to_ask {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
         }
-        let has_room = self.queries.len() < CONCURRENT_QUERIES_MAX;
-        let inquiry = AckQuery {
+        let has_capacity = self.queries.len() < CONCURRENT_QUERIES_MAX;
+        let query = AckQuery {
             subject,
             began: now,
-            until: if has_room { now + within } else { now },
-            is_asked: false,
+            until: if has_capacity { now + within } else { now },
+            has_started: false,
             unanswered,
-            applied: AckResult {
+            result: AckResult {
                 not_asked: peers.not_asked,
                 ..AckResult::default()
             },
         };
-        self.queries.insert(number, inquiry);
+        self.queries.insert(query_id, query);
     }
 
     /// Cancels a confirmation query whose result is no longer needed.
-    pub(crate) fn cancel(&mut self, number: u64) {
-        self.queries.remove(&number);
-        self.pending_acks.retain(|pending| pending.number != number);
+    pub(crate) fn cancel(&mut self, query_id: u64) {
+        self.queries.remove(&query_id);
+        self.pending_acks
+            .retain(|pending| pending.query_id != query_id);
     }
 
     /// Handles a peer's request to confirm records.
-    pub(crate) fn request_received(
+    pub(crate) fn handle_request(
         &mut self,
         to: &str,
-        number: u64,
+        query_id: u64,
         expected: Vec<ExpectedRecord>,
         now: Instant,
     ) {
         let until = now + PENDING_ACK_LIFESPAN;
         let mut pending_acks = self.pending_acks.iter_mut();
-        if let Some(ack) = pending_acks.find(|ack| ack.number == number && ack.to == to) {
+        if let Some(ack) = pending_acks.find(|ack| ack.query_id == query_id && ack.to == to) {
             ack.until = until;
             return;
         }
@@ -182,7 +185,7 @@ impl RouteAcks {
         }
         self.pending_acks.push_back(PendingAck {
             to: to.to_owned(),
-            number,
+            query_id,
             expected,
             until,
             version: None,
@@ -190,25 +193,25 @@ impl RouteAcks {
     }
 
     /// Handles a peer's confirmation.
-    pub(crate) fn handle_confirmation(&mut self, from: &str, number: u64, now: Instant) {
-        if let Some(inquiry) = self.queries.get_mut(&number)
-            && inquiry.unanswered.remove(from).is_some()
+    pub(crate) fn handle_confirmation(&mut self, from: &str, query_id: u64, now: Instant) {
+        if let Some(query) = self.queries.get_mut(&query_id)
+            && query.unanswered.remove(from).is_some()
         {
-            inquiry.applied.confirmed.push(Confirmation {
+            query.result.confirmed.push(Confirmation {
                 host: from.to_owned(),
-                after: now.saturating_duration_since(inquiry.began),
+                after: now.saturating_duration_since(query.began),
             });
         }
     }
 
     /// Records the routes that the data plane has applied.
-    pub(crate) fn set_routed_state(&mut self, routed: RoutedState) {
-        self.routed = routed;
+    pub(crate) fn set_applied_routes(&mut self, routed: AppliedRoutes) {
+        self.applied_routes = routed;
     }
 
     /// The routes that the data plane has applied.
-    pub(crate) fn routed_state(&self) -> &RoutedState {
-        &self.routed
+    pub(crate) fn applied_routes(&self) -> &AppliedRoutes {
+        &self.applied_routes
     }
 
     /// Returns the messages and query results that are due. `settled` returns the record of a local
@@ -216,8 +219,8 @@ impl RouteAcks {
     pub(crate) fn poll(
         &mut self,
         snapshot: &Snapshot,
-        settled: impl Fn(&str) -> Option<ExpectedRecord>,
-        lookup: impl Fn(&InstanceKey) -> Option<StoredRecord>,
+        settled_record: impl Fn(&str) -> Option<ExpectedRecord>,
+        lookup: impl Fn(&InstanceKey) -> Option<RecordRoutingState>,
         now: Instant,
     ) -> Vec<AckOutput> {
         if self.queries.is_empty() && self.pending_acks.is_empty() {
@@ -225,8 +228,8 @@ impl RouteAcks {
         }
         let mut outputs = Vec::new();
         let us = &*snapshot.hostname;
-        self.send_requests(snapshot, settled, now, &mut outputs);
-        let routed = self.routed.version;
+        self.send_requests(snapshot, settled_record, now, &mut outputs);
+        let routed = self.applied_routes.version;
         self.pending_acks.retain_mut(|pending| {
             let mut records = pending.expected.iter();
             if !records.all(|expected| expected.is_met(lookup(&expected.key))) {
@@ -235,15 +238,15 @@ impl RouteAcks {
                 pending.version = Some(snapshot.version);
             }
             if pending.version.is_some_and(|version| version <= routed) {
-                let (to, number) = (pending.to.clone(), pending.number);
-                outputs.push(AckOutput::Confirm { to, number });
+                let (to, query_id) = (pending.to.clone(), pending.query_id);
+                outputs.push(AckOutput::Confirm { to, query_id });
                 return false;
             }
             now < pending.until
         });
         outputs.retain(|output| match output {
-            AckOutput::Confirm { to, number } if to == us => {
-                self.handle_confirmation(us, *number, now);
+            AckOutput::Confirm { to, query_id } if to == us => {
+                self.handle_confirmation(us, *query_id, now);
                 false
             }
             _ => true,
@@ -255,50 +258,50 @@ impl RouteAcks {
     fn send_requests(
         &mut self,
         snapshot: &Snapshot,
-        settled: impl Fn(&str) -> Option<ExpectedRecord>,
+        settled_record: impl Fn(&str) -> Option<ExpectedRecord>,
         now: Instant,
         outputs: &mut Vec<AckOutput>,
     ) {
         let us = &*snapshot.hostname;
-        let mut room = match self.next_burst {
+        let mut requests_left = match self.next_burst {
             Some(next) if now < next => 0,
             _ => BURST_REQUESTS_MAX,
         };
-        for (number, inquiry) in &mut self.queries {
-            inquiry
+        for (query_id, query) in &mut self.queries {
+            query
                 .unanswered
                 .retain(|name, _| snapshot.members.contains_key(name.as_str()));
-            if !inquiry.is_asked {
-                let expected = match &inquiry.subject {
-                    AckSubject::OwnRecord(id) => settled(id).map(|expected| vec![expected]),
+            if !query.has_started {
+                let expected = match &query.subject {
+                    AckSubject::OwnRecord(id) => settled_record(id).map(|expected| vec![expected]),
                     AckSubject::Routing(routing) => Some(routing.expected_records()),
                 };
                 let Some(expected) = expected else {
                     continue;
                 };
-                inquiry.is_asked = true;
+                query.has_started = true;
                 self.pending_acks.push_back(PendingAck {
                     to: us.to_owned(),
-                    number: *number,
+                    query_id: *query_id,
                     expected,
                     // Keep this entry for the whole query. Unlike a peer's request, it is never
                     // sent again.
-                    until: inquiry.until,
+                    until: query.until,
                     version: None,
                 });
             }
-            for (name, (at, backoff)) in &mut inquiry.unanswered {
-                if room == 0 {
+            for (name, (at, backoff)) in &mut query.unanswered {
+                if requests_left == 0 {
                     break;
                 }
                 if *name != us && *at <= now {
                     *at = now + backoff.next_delay();
-                    room -= 1;
+                    requests_left -= 1;
                     self.next_burst = Some(now + BURST_INTERVAL);
                     outputs.push(AckOutput::Request {
                         to: name.clone(),
-                        number: *number,
-                        subject: inquiry.subject.clone(),
+                        query_id: *query_id,
+                        subject: query.subject.clone(),
                     });
                 }
             }
@@ -307,30 +310,33 @@ impl RouteAcks {
 
     /// Finishes the queries that have all responses or have timed out.
     fn finish_queries(&mut self, us: &str, now: Instant, outputs: &mut Vec<AckOutput>) {
-        let over = self.queries.extract_if(.., |_, inquiry| {
-            inquiry.unanswered.is_empty() || inquiry.until <= now
+        let over = self.queries.extract_if(.., |_, query| {
+            query.unanswered.is_empty() || query.until <= now
         });
-        for (number, inquiry) in over {
+        for (query_id, query) in over {
             self.pending_acks
-                .retain(|pending| pending.to != us || pending.number != number);
-            let mut applied = inquiry.applied;
-            applied.unconfirmed.extend(inquiry.unanswered.into_keys());
+                .retain(|pending| pending.to != us || pending.query_id != query_id);
+            let mut applied = query.result;
+            applied.unconfirmed.extend(query.unanswered.into_keys());
             applied.unconfirmed.sort_unstable();
             applied.confirmed.sort_unstable();
-            outputs.push(AckOutput::Done { number, applied });
+            outputs.push(AckOutput::Done {
+                query_id,
+                result: applied,
+            });
         }
     }
 
     /// When [`RouteAcks::poll`] must next be called, even if no event arrives.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let inquiries = self.queries.values().flat_map(|inquiry| {
-            let due = inquiry.unanswered.values().map(|request| request.0).min();
-            let due = due.filter(|_| inquiry.is_asked);
+        let query_deadlines = self.queries.values().flat_map(|query| {
+            let due = query.unanswered.values().map(|request| request.0).min();
+            let due = due.filter(|_| query.has_started);
             let due = due.map(|at| self.next_burst.map_or(at, |burst| at.max(burst)));
-            [Some(inquiry.until), due]
+            [Some(query.until), due]
         });
         let pending = self.pending_acks.iter().map(|pending| pending.until).min();
-        inquiries.chain([pending]).flatten().min()
+        query_deadlines.chain([pending]).flatten().min()
     }
 }
 

@@ -10,41 +10,41 @@ use crate::drains::InstanceKey;
 pub(crate) struct ExpectedRecord {
     pub(crate) key: InstanceKey,
     /// The minimum version (timestamp) that the record must have.
-    pub(crate) stamp: Timestamp,
+    pub(crate) timestamp: Timestamp,
     /// Whether the instance has to be routed; `None` if only the version counts.
     pub(crate) is_routed: Option<bool>,
 }
 
 /// The state of a record in this host's catalog and routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StoredRecord {
-    pub(crate) stamp: Timestamp,
+pub(crate) struct RecordRoutingState {
+    pub(crate) timestamp: Timestamp,
     /// Whether the catalog lists the instance as alive.
     pub(crate) is_alive: bool,
     /// Whether a route excludes the instance.
-    pub(crate) is_left_out: bool,
+    pub(crate) is_excluded_from_route: bool,
     /// Whether the data plane serves the instance's ports.
-    pub(crate) has_ports: bool,
+    pub(crate) are_ports_served: bool,
 }
 
 impl ExpectedRecord {
     pub(crate) fn from_record(record: &Service, is_routed: Option<bool>) -> Self {
         Self {
             key: (record.hostname.clone(), record.id.clone()),
-            stamp: record.updated,
+            timestamp: record.updated,
             is_routed,
         }
     }
 
-    pub(super) fn is_met(&self, record: Option<StoredRecord>) -> bool {
+    pub(super) fn is_met(&self, record: Option<RecordRoutingState>) -> bool {
         let Some(record) = record else {
             return self.is_routed == Some(false);
         };
         let has_outcome = match self.is_routed {
             None => true,
-            Some(true) => record.is_alive && !record.is_left_out,
+            Some(true) => record.is_alive && !record.is_excluded_from_route,
             Some(false) => !record.is_alive,
         };
-        record.stamp >= self.stamp && record.has_ports && has_outcome
+        record.timestamp >= self.timestamp && record.are_ports_served && has_outcome
     }
 }

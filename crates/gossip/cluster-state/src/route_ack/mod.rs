@@ -28,7 +28,7 @@ use routes::PortKey;
 
 pub(crate) use self::{
     ack_queries::{AckOutput, AckPeers, RouteAcks},
-    expected_record::{ExpectedRecord, StoredRecord},
+    expected_record::{ExpectedRecord, RecordRoutingState},
 };
 use crate::drains::InstanceKey;
 
@@ -105,21 +105,21 @@ impl ExpectedRouting {
 
 /// Routes that the data plane of this host has applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RoutedState {
+pub struct AppliedRoutes {
     /// Newest version of the catalog that the routes include.
     pub version: u64,
     /// ServicePorts that the data plane cannot serve, such as those used by other processes.
-    pub unserved: Arc<BTreeSet<PortKey>>,
+    pub unserved_ports: Arc<BTreeSet<PortKey>>,
     /// Instances that get no traffic on some route, because route derivation or the proxy excluded
     /// them.
-    pub left_out: Arc<BTreeSet<InstanceKey>>,
+    pub excluded_instances: Arc<BTreeSet<InstanceKey>>,
 }
 
-impl RoutedState {
+impl AppliedRoutes {
     /// Whether the instance is left out of a route.
-    pub(super) fn leaves_out(&self, record: &Service) -> bool {
+    pub(super) fn excludes_instance(&self, record: &Service) -> bool {
         let key = (record.hostname.clone(), record.id.clone());
-        self.left_out.contains(&key)
+        self.excluded_instances.contains(&key)
     }
 
     /// Whether this host's proxy listens on all ServicePorts of an instance. Only then does the
@@ -130,7 +130,7 @@ impl RoutedState {
             let key = port
                 .protocol()
                 .map(|protocol| (protocol, port.service_port));
-            key.is_none_or(|key| !self.unserved.contains(&key))
+            key.is_none_or(|key| !self.unserved_ports.contains(&key))
         })
     }
 }

@@ -8,12 +8,14 @@ use rand::RngExt as _;
 
 use super::{Action, ClusterMachine};
 use crate::{
-    route_ack::{AckOutput, AckPeers, AckSubject, ExpectedRecord, RoutedState, StoredRecord},
+    route_ack::{
+        AckOutput, AckPeers, AckSubject, AppliedRoutes, ExpectedRecord, RecordRoutingState,
+    },
     sync::anti_entropy,
 };
 
 impl ClusterMachine {
-    /// Starts asking all agents for confirmations. The result is an [`Action::Applied`] with the
+    /// Starts asking all agents for confirmations. The result is an [`Action::AckQueryDone`] with the
     /// returned number, after `within` at the latest.
     ///
     /// Peers cannot send confirmations to a detached host, so such a host normally asks only
@@ -28,7 +30,7 @@ impl ClusterMachine {
         own: Now,
     ) -> u64 {
         let now = self.cluster_now(own);
-        let number = self.rng.random();
+        let query_id = self.rng.random();
         let supports = |name: &str| self.routing_ack_peers.contains(name);
         let snapshot = self.replica.snapshot();
         let peers = if is_detached && !subject.requires_routes_to_this_host(snapshot) {
@@ -37,7 +39,7 @@ impl ClusterMachine {
             AckPeers::from_members(snapshot, &subject, supports)
         };
         self.route_acks.start_query(
-            number,
+            query_id,
             subject,
             within,
             &snapshot.hostname,
@@ -45,33 +47,38 @@ impl ClusterMachine {
             now.monotonic,
         );
         self.send_acks(now);
-        number
+        query_id
     }
 
     /// Cancels a confirmation query whose result is no longer needed.
-    pub fn cancel_ack_query(&mut self, number: u64) {
-        self.route_acks.cancel(number);
+    pub fn cancel_ack_query(&mut self, query_id: u64) {
+        self.route_acks.cancel(query_id);
     }
 
     /// Records the routes that the data plane has applied.
-    pub fn set_routed_state(&mut self, routed: RoutedState, own: Now) {
+    pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: Now) {
         let now = self.cluster_now(own);
-        self.route_acks.set_routed_state(routed);
+        self.route_acks.set_applied_routes(routed);
         self.send_acks(now);
     }
 
     /// Sends due requests and confirmations about records and routes.
     pub(super) fn send_acks(&mut self, now: Now) {
         let replica = &self.replica;
-        let settled = |id: &str| Some(ExpectedRecord::from_record(replica.final_record(id)?, None));
-        let routed = self.route_acks.routed_state().clone();
+        let settled = |id: &str| {
+            Some(ExpectedRecord::from_record(
+                replica.record_if_settled(id)?,
+                None,
+            ))
+        };
+        let routed = self.route_acks.applied_routes().clone();
         let lookup = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
-            Some(StoredRecord {
-                stamp: record.updated,
+            Some(RecordRoutingState {
+                timestamp: record.updated,
                 is_alive: replica.snapshot().service(host, id)?.is_alive(),
-                is_left_out: routed.leaves_out(record),
-                has_ports: routed.serves_ports(record),
+                is_excluded_from_route: routed.excludes_instance(record),
+                are_ports_served: routed.serves_ports(record),
             })
         };
         let outputs = self
@@ -83,28 +90,34 @@ impl ClusterMachine {
             let (to, message) = match output {
                 AckOutput::Request {
                     to,
-                    number,
+                    query_id,
                     subject,
                 } => {
                     let (is_routed, records) = match &subject {
                         AckSubject::Routing(routing) => {
                             (Some(routing.is_routed), &*routing.records)
                         }
-                        AckSubject::OwnRecord(id) => match self.replica.final_record(id) {
+                        AckSubject::OwnRecord(id) => match self.replica.record_if_settled(id) {
                             Some(record) => (None, std::slice::from_ref(record)),
                             None => continue,
                         },
                     };
                     (
                         to,
-                        anti_entropy::confirm_request(number, is_routed, records),
+                        anti_entropy::build_confirm_request(query_id, is_routed, records),
                     )
                 }
-                AckOutput::Confirm { to, number } => {
-                    (to, anti_entropy::Message::Confirmed { number })
+                AckOutput::Confirm { to, query_id } => {
+                    (to, anti_entropy::Message::Confirmed { number: query_id })
                 }
-                AckOutput::Done { number, applied } => {
-                    self.actions.push(Action::Applied { number, applied });
+                AckOutput::Done {
+                    query_id,
+                    result: applied,
+                } => {
+                    self.actions.push(Action::AckQueryDone {
+                        query_id,
+                        result: applied,
+                    });
                     continue;
                 }
             };

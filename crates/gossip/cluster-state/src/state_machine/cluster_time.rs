@@ -13,7 +13,7 @@ use crate::{
 
 /// After the process or machine was paused for this long, all records of other hosts are dropped:
 /// peers keep tombstones for 3 h, and part of that may have passed before the pause.
-pub const SUSPEND_BEFORE_RESYNC: Duration = Duration::from_secs(3600);
+pub const RESYNC_SUSPEND_THRESHOLD: Duration = Duration::from_secs(3600);
 
 impl ClusterMachine {
     /// Sets the total time that the machine has been suspended since the agent started, which the
@@ -29,11 +29,12 @@ impl ClusterMachine {
         self.own_clock = own.wall;
         let reading = self.clock.read(own, self.snapshot().members.size());
         let now = reading.now;
-        self.report_clock(reading.moved);
-        self.replica.set_cluster_time_offset(reading.exact);
-        if reading.went_back || reading.moved.is_some() {
-            let is_visible = self.replica.handle_clock_jump(reading.moved, now);
-            if reading.moved.is_some() || is_visible {
+        self.report_clock_correction(reading.jump);
+        self.replica
+            .set_cluster_time_offset(reading.offset_to_cluster);
+        if reading.went_back || reading.jump.is_some() {
+            let is_visible = self.replica.handle_clock_jump(reading.jump, now);
+            if reading.jump.is_some() || is_visible {
                 // Request a state exchange, to get the records that the clock change has just
                 // dropped or that the wrong time had rejected.
                 self.sync_scheduler
@@ -51,7 +52,7 @@ impl ClusterMachine {
     }
 
     /// Handles a pause of this process or its machine. Pauses add up until a state exchange finds
-    /// no difference. Once they reach [`SUSPEND_BEFORE_RESYNC`], all records of other hosts are
+    /// no difference. Once they reach [`RESYNC_SUSPEND_THRESHOLD`], all records of other hosts are
     /// dropped.
     ///
     /// The reason is that peers may have deleted some of these records and expired the tombstones
@@ -62,7 +63,7 @@ impl ClusterMachine {
     /// address from hours ago may belong to another service now.
     fn handle_pause(&mut self, pause: Duration, now: Now) {
         self.paused_total += pause;
-        if self.paused_total < SUSPEND_BEFORE_RESYNC {
+        if self.paused_total < RESYNC_SUSPEND_THRESHOLD {
             return;
         }
         let duration = cluster_time::humanize_seconds(self.paused_total.as_secs());
@@ -75,14 +76,14 @@ impl ClusterMachine {
     }
 
     /// Reports a changed state of this host's clock.
-    fn report_clock(&mut self, moved: Option<ClockOffset>) {
+    fn report_clock_correction(&mut self, moved: Option<ClockOffset>) {
         let correction = self.clock.correction_seconds();
         let gauge = &self.counters.clock_correction_seconds;
         gauge.store(correction, Ordering::Relaxed);
         let logged = self.logged_correction;
-        let news = (correction == 0) != (logged == 0)
+        let is_worth_logging = (correction == 0) != (logged == 0)
             || correction.abs_diff(logged) >= cluster_time::CLOCK_OFFSET_TOLERANCE.as_secs();
-        if news {
+        if is_worth_logging {
             self.logged_correction = correction;
             let side = if correction < 0 { "ahead of" } else { "behind" };
             let offset = cluster_time::humanize_seconds(correction.unsigned_abs());
@@ -92,9 +93,9 @@ impl ClusterMachine {
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
             let step = cluster_time::humanize_seconds(moved.unsigned_abs());
-            let way = if moved < 0 { "back" } else { "forward" };
+            let direction = if moved < 0 { "back" } else { "forward" };
             warn!(
-                "this host's clock was set {way} by {step}; announcing this host's services again"
+                "this host's clock was set {direction} by {step}; announcing this host's services again"
             );
         }
     }
@@ -121,7 +122,7 @@ impl ClusterMachine {
     /// records. Done only in clusters that are small enough for all clocks to be kept.
     pub(super) fn request_clocks(&mut self, now: Now) {
         let members = &self.replica.snapshot().members;
-        if members.size() > cluster_time::CLOCKS_MAX || !self.clock.is_disputed() {
+        if members.size() > cluster_time::PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {
             return;
         }
         for name in members.keys() {

@@ -25,7 +25,7 @@ impl ClusterMachine {
         let host = self.snapshot().hosts.get(name);
         let has_primary = host.is_some_and(|host| {
             host.live_records()
-                .any(|record| record.traits.closes_connections())
+                .any(|record| record.tags.closes_connections_on_failure())
         });
         if has_primary && name != self.replica.hostname() {
             self.sync_scheduler.enqueue(name, now.monotonic);

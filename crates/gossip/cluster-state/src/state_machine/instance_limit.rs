@@ -160,7 +160,7 @@ mod tests {
     use catalog::{Status, json};
 
     use super::*;
-    use crate::test_cluster::{TestCluster, checked, now, service};
+    use crate::test_cluster::{TestCluster, checked_update, now, service};
 
     const LARGE: usize = 1024;
     /// Number of large instances that a host can have beside a small one.
@@ -191,7 +191,7 @@ mod tests {
         let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
         for number in 0..=FITTING {
-            lab.local(0, checked(instance("h0", number, LARGE)));
+            lab.apply_local_update(0, checked_update(instance("h0", number, LARGE)));
         }
         lab.run(ADMISSION_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING - 1), LARGE);
@@ -205,7 +205,7 @@ mod tests {
                 .starts_with("h0 has reached the per-host limit")
         );
 
-        lab.local(0, gone(0));
+        lab.apply_local_update(0, gone(0));
         lab.run(ADMISSION_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING), LARGE);
         assert_eq!(lab.hosts[0].core.limit_problems(), []);
@@ -220,7 +220,7 @@ mod tests {
         for (host, first) in [(0, 0..FITTING + 2), (1, 2..FITTING + 4)] {
             for number in first {
                 let mut record = instance("old", number, LARGE);
-                record.updated = lab.command(host, |_, now| now.wall);
+                record.updated = lab.with_machine(host, |_, now| now.wall);
                 lab.receive(host, json::encode_service(&record).into());
             }
         }
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn excess_instances_wait_and_other_hosts_have_their_own_quota() {
         let (mut quota, start) = (InstanceQuota::default(), now(0).monotonic);
-        let update = |host, number| checked(instance(host, number, 1));
+        let update = |host, number| checked_update(instance(host, number, 1));
         for number in 0..HOST_INSTANCES_MAX {
             assert!(quota.admit(update("a", number), start).is_some());
         }

@@ -34,7 +34,7 @@ use rand_pcg::Pcg64Mcg;
 use routes::LocalClaimState;
 use tracing::{debug, info, warn};
 
-pub use self::cluster_time::SUSPEND_BEFORE_RESYNC;
+pub use self::cluster_time::RESYNC_SUSPEND_THRESHOLD;
 use self::{instance_limit::InstanceQuota, step_timings::WriterTimings};
 use crate::{
     cluster_time::ClusterClock,
@@ -46,7 +46,7 @@ use crate::{
     sync::{
         initial_sync::InitialSync,
         new_member_sync::NewMemberSync,
-        short_status_message::{EarlyUpdates, StatusUpdate},
+        short_status_message::{BufferedStatusUpdates, StatusUpdate},
         sync_scheduler::SyncScheduler,
     },
 };
@@ -58,7 +58,7 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 /// After this many joins, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
-const JOINS_BEFORE_SYNC: usize = 8;
+const JOINS_BEFORE_EXTRA_SYNC: usize = 8;
 /// Delay before the first extra state exchange after a burst of member joins. Most joins of a burst
 /// arrive within this time.
 const EXTRA_SYNC_DELAY: Duration = Duration::from_secs(1);
@@ -113,11 +113,11 @@ pub enum Action {
     /// Store these instance drains, along with the host-wide drain, for the next agent.
     StoreDrains(Vec<Drain>),
     /// Return the result of a route confirmation query to its caller.
-    Applied {
+    AckQueryDone {
         /// ID of the confirmation query.
-        number: u64,
+        query_id: u64,
         /// Which hosts have applied the change.
-        applied: AckResult,
+        result: AckResult,
     },
 }
 
@@ -162,10 +162,10 @@ pub struct ClusterMachine {
     limit_problems: Reporter,
     host_drain_problem: Reporter,
     initial_sync: InitialSync,
-    returning_peers: Option<RestartingPeersWait>,
+    restarting_peers_wait: Option<RestartingPeersWait>,
     new_member_sync: NewMemberSync,
     sync_scheduler: SyncScheduler,
-    early_updates: EarlyUpdates,
+    early_updates: BufferedStatusUpdates,
     clock: ClusterClock,
     route_acks: RouteAcks,
     /// Agents that support routing confirmation requests.
@@ -180,7 +180,7 @@ pub struct ClusterMachine {
     counters: Arc<ClusterCounters>,
     log_limit: LogLimiter,
     name_conflicts: BTreeMap<String, (Instant, Reporter)>,
-    tables_exchanged: Option<Instant>,
+    last_table_exchange: Option<Instant>,
     /// Members that joined since an exchange found both member tables equal.
     joins_since_sync: usize,
     rng: Pcg64Mcg,
@@ -195,10 +195,10 @@ impl ClusterMachine {
         Self {
             host_drain_problem,
             initial_sync: InitialSync::default(),
-            returning_peers: None,
+            restarting_peers_wait: None,
             new_member_sync: NewMemberSync::new(replica.hostname()),
             sync_scheduler: SyncScheduler::default(),
-            early_updates: EarlyUpdates::default(),
+            early_updates: BufferedStatusUpdates::default(),
             replica,
             quota: InstanceQuota::default(),
             limit_problems: Reporter::default(),
@@ -211,7 +211,7 @@ impl ClusterMachine {
             paused_total: Duration::ZERO,
             counters,
             log_limit: LogLimiter::new(LOG_INTERVAL_MIN),
-            tables_exchanged: None,
+            last_table_exchange: None,
             joins_since_sync: 0,
             name_conflicts: BTreeMap::new(),
             rng: Pcg64Mcg::seed_from_u64(seed),
@@ -265,7 +265,7 @@ impl ClusterMachine {
             self.clock.next_deadline(),
             self.route_acks.next_deadline(),
             self.initial_sync.next_deadline(),
-            self.returning_peers.as_ref().map(|peers| peers.until),
+            self.restarting_peers_wait.as_ref().map(|peers| peers.until),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -300,7 +300,7 @@ impl ClusterMachine {
         }
         self.replica.tick(now);
         self.apply_effects(now);
-        self.complete_start(now);
+        self.finish_startup_waits_if_done(now);
         self.send_acks(now);
     }
 
@@ -318,26 +318,26 @@ impl ClusterMachine {
     pub fn apply_drain_command(
         &mut self,
         id: &str,
-        order: DrainOperation,
+        operation: DrainOperation,
         own: Now,
     ) -> Option<DrainResult> {
         let now = self.cluster_now(own);
-        let commanded = self.replica.apply_drain_command(id, order, now)?;
-        let service = &commanded.name;
-        if let DrainOperation::Drain { .. } = order {
-            let until = commanded.until.map(format_timestamp_millis);
+        let result = self.replica.apply_drain_command(id, operation, now)?;
+        let service = &result.name;
+        if let DrainOperation::Drain { .. } = operation {
+            let until = result.until.map(format_timestamp_millis);
             info!(service, instance = id, until, "set to draining");
         } else {
             info!(service, instance = id, "no longer draining");
         }
         self.apply_effects(now);
-        Some(commanded)
+        Some(result)
     }
 
     /// Starts or ends the drain of the whole host.
-    pub fn apply_host_drain_command(&mut self, order: DrainOperation, own: Now) {
+    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, own: Now) {
         let now = self.cluster_now(own);
-        self.replica.apply_host_drain_command(order, now);
+        self.replica.apply_host_drain_command(operation, now);
         self.apply_effects(now);
     }
 
@@ -346,11 +346,11 @@ impl ClusterMachine {
     pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,
-        order: HoldOperation,
+        operation: HoldOperation,
         own: Now,
     ) -> Result<(), TooManyHolds> {
         let now = self.cluster_now(own);
-        let outcome = self.replica.apply_hold_command(service, order, now);
+        let outcome = self.replica.apply_hold_command(service, operation, now);
         self.apply_effects(now);
         outcome
     }
@@ -361,43 +361,43 @@ impl ClusterMachine {
             return;
         }
         let now = self.cluster_now(own);
-        self.initial_sync.join_tried(now.monotonic);
-        self.complete_start(now);
+        self.initial_sync.start_timeout(now.monotonic);
+        self.finish_startup_waits_if_done(now);
     }
 
     /// Starts the wait for agents that may be restarting together with this one.
-    pub fn await_peers(&mut self, now: Now) {
-        self.returning_peers = Some(RestartingPeersWait::new(now.monotonic));
-        self.replica.set_awaits_peers(true, now);
+    pub fn start_wait_for_restarting_peers(&mut self, now: Now) {
+        self.restarting_peers_wait = Some(RestartingPeersWait::new(now.monotonic));
+        self.replica.set_waiting_for_peers(true, now);
     }
 
     /// Whether the wait for restarting peers is still in progress.
-    pub(crate) fn awaits_peers(&self) -> bool {
-        self.returning_peers.is_some()
+    pub(crate) fn is_waiting_for_restarting_peers(&self) -> bool {
+        self.restarting_peers_wait.is_some()
     }
 
     /// Ends the startup waits, for the first join and for restarting peers, if their records have
     /// arrived or they have timed out.
-    fn complete_start(&mut self, now: Now) {
-        self.complete_join(now);
+    fn finish_startup_waits_if_done(&mut self, now: Now) {
+        self.finish_join_if_synced(now);
         let replica = &self.replica;
         let (members, joined) = (replica.snapshot().members.size(), replica.has_joined());
         let is_over = |peers: &mut RestartingPeersWait| {
-            peers.is_over(
+            peers.update_and_check_done(
                 members,
                 joined,
                 replica.has_records_from_before_start(),
                 now.monotonic,
             )
         };
-        if self.returning_peers.take_if(is_over).is_some() {
-            self.replica.set_awaits_peers(false, now);
+        if self.restarting_peers_wait.take_if(is_over).is_some() {
+            self.replica.set_waiting_for_peers(false, now);
             self.apply_effects(now);
         }
     }
 
     /// Completes the first join once the records of the cluster have arrived.
-    fn complete_join(&mut self, now: Now) {
+    fn finish_join_if_synced(&mut self, now: Now) {
         if self.replica.has_joined() {
             return;
         }
@@ -428,7 +428,7 @@ impl ClusterMachine {
         let now = self.cluster_now(own);
         self.handle_event(event, now);
         self.apply_effects(now);
-        self.complete_start(now);
+        self.finish_startup_waits_if_done(now);
         self.send_acks(now);
     }
 
@@ -442,7 +442,7 @@ impl ClusterMachine {
                     self.member_changed(&member);
                 }
                 self.joins_since_sync += 1;
-                if self.joins_since_sync == JOINS_BEFORE_SYNC {
+                if self.joins_since_sync == JOINS_BEFORE_EXTRA_SYNC {
                     self.sync_scheduler
                         .request_sync(now.monotonic + EXTRA_SYNC_DELAY);
                 }
@@ -503,7 +503,7 @@ impl ClusterMachine {
         self.replica
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
         self.replica
-            .set_member_claims_never_wait(&member.name, !meta.supports(Feature::WaitingClaims));
+            .set_member_skips_port_wait(&member.name, !meta.supports(Feature::WaitingClaims));
         if meta.supports(Feature::RoutingAcks) {
             self.routing_ack_peers.insert(member.name.clone());
         } else {
@@ -557,10 +557,10 @@ impl ClusterMachine {
     fn apply_effects(&mut self, now: Now) {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
-        self.replica.review_holds(now);
-        self.replica.review_fallback_instances(now);
-        self.replica.review_loopback_ports(now);
-        self.replica.review_claims(now);
+        self.replica.reevaluate_holds(now);
+        self.replica.reevaluate_last_instances(now);
+        self.replica.reevaluate_loopback_ports(now);
+        self.replica.reevaluate_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
         add_to_counter(&self.counters.changes, effects.changes.len());
@@ -573,12 +573,12 @@ impl ClusterMachine {
             let problem = self.replica.host_drain().map(HostDrain::reminder_problem);
             self.host_drain_problem.set(problem);
         }
-        for news in effects.broadcasts {
+        for broadcast in effects.broadcasts {
             let RecordBroadcast {
                 record,
                 is_status_only: brief,
                 received,
-            } = news;
+            } = broadcast;
             let priority = BroadcastPriority {
                 brief: brief.then(|| StatusUpdate::encode(&record)).flatten(),
                 source: record.hostname.clone(),
@@ -628,7 +628,7 @@ impl ClusterMachine {
                 self.send_records(&host, &records);
             }
         }
-        for record in effects.foreign {
+        for record in effects.name_conflict_records {
             if self
                 .log_limit
                 .allows(&format!("foreign {}", record.id), now.monotonic)

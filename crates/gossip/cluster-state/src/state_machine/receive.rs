@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catalog::{Digest, ExpiryPolicy, Now, Service, Status, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterMachine, JOINS_BEFORE_SYNC, add_to_counter};
+use super::{Action, ClusterMachine, JOINS_BEFORE_EXTRA_SYNC, add_to_counter};
 use crate::{
     attachment_state::Attachment,
     route_ack::ExpectedRecord,
@@ -18,7 +18,7 @@ use crate::{
 
 /// In a cluster with more members than this, a joining agent requests missing records from a member
 /// other than its seed.
-const SEED_SYNC_MEMBERS_MAX: usize = 64;
+const SEED_SYNC_CLUSTER_SIZE_MAX: usize = 64;
 /// Minimum time between two member table exchanges that replies trigger, whichever peers send them.
 /// It is slightly less than the interval of extra state exchanges, so that each of those can
 /// trigger one.
@@ -29,7 +29,7 @@ impl ClusterMachine {
         if payload.is_empty() {
             return;
         }
-        if StatusUpdate::has_prefix(payload) {
+        if StatusUpdate::is_status_update(payload) {
             return self.handle_status_update(payload, now);
         }
         if Message::has_magic(payload) {
@@ -40,8 +40,8 @@ impl ClusterMachine {
             Ok(record) => {
                 let record = Arc::new(record);
                 self.replica.merge_remote(record.clone(), now);
-                let news = self.replica.effects.broadcasts.iter_mut();
-                for news in news.filter(|broadcast| Arc::ptr_eq(&broadcast.record, &record)) {
+                let broadcasts = self.replica.effects.broadcasts.iter_mut();
+                for news in broadcasts.filter(|broadcast| Arc::ptr_eq(&broadcast.record, &record)) {
                     news.received = Some(payload.clone());
                 }
                 if let Some(updated) = self.early_updates.applied_to(&record) {
@@ -101,7 +101,7 @@ impl ClusterMachine {
             self.sync_scheduler.request_sync(now.monotonic);
         }
         debug!(records = records.len(), join, "merging a peer's state");
-        self.replica.merge_exchanged(None, records, now);
+        self.replica.merge_exchanged_records(None, records, now);
     }
 
     /// Merges a state that this host has fetched. Returns whether it then has the same records as
@@ -111,9 +111,9 @@ impl ClusterMachine {
         let mut root = None;
         if let Ok((
             head,
-            Message::News {
+            Message::FeedUpdate {
                 position,
-                is_whole,
+                is_full_catalog: is_whole,
                 records,
             },
         )) = Message::decode(state)
@@ -123,7 +123,8 @@ impl ClusterMachine {
             // Only a detached host drops the records that a full reply lacks. A host that takes
             // part in gossip may know of hosts that the sender cannot reach.
             let is_complete = is_whole && attachment == Attachment::Detached;
-            self.replica.merge_fetched(records, is_complete, now);
+            self.replica
+                .merge_fetched_records(records, is_complete, now);
             root = Some(position.root);
         } else {
             self.handle_remote_state(state, false, now);
@@ -162,11 +163,11 @@ impl ClusterMachine {
             // there.
             Message::Root { .. }
             | Message::Follow { .. }
-            | Message::News { .. }
+            | Message::FeedUpdate { .. }
             | Message::Reach { .. }
-            | Message::Reached { .. }
+            | Message::ReachReport { .. }
             | Message::Query { .. }
-            | Message::QueryAnswer { .. } => {}
+            | Message::QueryResponse { .. } => {}
             Message::Same { members } => {
                 add_to_counter(&self.counters.exchanges_same, 1);
                 self.initial_sync.mark_in_sync();
@@ -176,22 +177,22 @@ impl ClusterMachine {
                 self.exchange_member_tables_if_different(from, members, now);
                 self.handle_digest(&head, digest, join, now);
             }
-            Message::Outline(outline) => {
+            Message::HostDigests(host_digests) => {
                 let messages = anti_entropy::respond_to_host_digests(
                     self.snapshot(),
-                    &outline,
+                    &host_digests,
                     self.own_clock,
                 );
                 self.send(from, messages);
             }
-            Message::Want(hosts) => {
+            Message::WantHosts(hosts) => {
                 let messages =
-                    anti_entropy::respond_to_want(self.snapshot(), hosts, self.own_clock);
+                    anti_entropy::respond_to_want_hosts(self.snapshot(), hosts, self.own_clock);
                 self.send(from, messages);
             }
             // Ignore records from a non-member, which may belong to a cluster that this host has
             // left. A genuinely new member repeats the exchange with its member table.
-            Message::Offer { .. } | Message::Answer { .. }
+            Message::Offer { .. } | Message::Records { .. }
                 if !self.snapshot().members.contains_key(from) => {}
             // Merge the offered records, and reply with those that the sender lacks or has in an
             // older version.
@@ -200,9 +201,11 @@ impl ClusterMachine {
                 let better = self.replica.merge_offer(from, &buckets, records, now);
                 self.send_records(from, &better);
             }
-            Message::Answer { records } => {
+            Message::Records { records } => {
                 let records = self.decode_records(&records, now);
-                let better = self.replica.merge_exchanged(Some(from), records, now);
+                let better = self
+                    .replica
+                    .merge_exchanged_records(Some(from), records, now);
                 self.send_records(from, &better);
             }
             // Ignore the request unless its sender is a known agent: other software would mistake
@@ -214,7 +217,7 @@ impl ClusterMachine {
                 records,
             } => {
                 let records = self.decode_records(&records, now);
-                self.handle_confirm(from, number, is_routed, records, now);
+                self.handle_confirm_request(from, number, is_routed, records, now);
             }
             Message::Confirmed { number } => {
                 self.route_acks
@@ -256,11 +259,11 @@ impl ClusterMachine {
         let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERING_BUCKETS_MAX;
         // Do not retry while some host is at its instance limit. The peer may keep more of that
         // host's records than this host does, and no exchange can remove that difference.
-        let is_lasting = self
+        let is_difference_permanent = self
             .replica
             .overloaded_hosts()
             .any(|(_, load)| load.is_full());
-        if many_differ && !is_lasting {
+        if many_differ && !is_difference_permanent {
             // Request another exchange with a random member, since this peer may have missed many
             // records too.
             self.sync_scheduler.request_sync(now.monotonic);
@@ -275,7 +278,7 @@ impl ClusterMachine {
             self.initial_sync
                 .expect_records(digest, head.clock, &differing);
         }
-        if many_differ && join && ours.members.size() > SEED_SYNC_MEMBERS_MAX {
+        if many_differ && join && ours.members.size() > SEED_SYNC_CLUSTER_SIZE_MAX {
             // Do not request the records from the seed: all starting agents contact the same few
             // seeds. The exchange with a random member fetches them instead.
             return;
@@ -286,7 +289,7 @@ impl ClusterMachine {
 
     /// Handles a peer's request to confirm records. They are merged, since gossip may not have
     /// delivered them yet.
-    fn handle_confirm(
+    fn handle_confirm_request(
         &mut self,
         from: &str,
         number: u64,
@@ -306,8 +309,9 @@ impl ClusterMachine {
             .iter()
             .map(|record| ExpectedRecord::from_record(record, is_routed));
         self.route_acks
-            .request_received(from, number, expected.collect(), now.monotonic);
-        self.replica.merge_exchanged(Some(from), records, now);
+            .handle_request(from, number, expected.collect(), now.monotonic);
+        self.replica
+            .merge_exchanged_records(Some(from), records, now);
     }
 
     /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
@@ -319,17 +323,17 @@ impl ClusterMachine {
         members: MemberTableComparison,
         now: Now,
     ) {
-        let soon = self.tables_exchanged.is_some_and(|at| {
+        let soon = self.last_table_exchange.is_some_and(|at| {
             now.monotonic.saturating_duration_since(at) < TABLE_EXCHANGE_INTERVAL_MIN
         });
         let differ = members == MemberTableComparison::Differ;
         if members == MemberTableComparison::Same {
             self.joins_since_sync = 0;
-        } else if differ && self.joins_since_sync >= JOINS_BEFORE_SYNC {
+        } else if differ && self.joins_since_sync >= JOINS_BEFORE_EXTRA_SYNC {
             self.sync_scheduler.request_sync(now.monotonic);
         }
         if differ && !soon {
-            self.tables_exchanged = Some(now.monotonic);
+            self.last_table_exchange = Some(now.monotonic);
             debug!(peer = with, "member tables differ");
             self.actions.push(Action::ExchangeTables {
                 with: with.to_owned(),
@@ -340,8 +344,8 @@ impl ClusterMachine {
     pub(super) fn send_records(&mut self, to: &str, records: &[Arc<Service>]) {
         let head =
             anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
-        let answers = anti_entropy::encode_record_batches(&head, records);
-        self.send(to, answers);
+        let batches = anti_entropy::encode_record_batches(&head, records);
+        self.send(to, batches);
     }
 
     /// Decodes a list of records, without the malformed ones.

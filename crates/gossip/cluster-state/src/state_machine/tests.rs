@@ -7,7 +7,9 @@ use super::*;
 use crate::{
     route_ack::{AckSubject, ExpectedRouting},
     sync::anti_entropy::{self, MemberTableComparison},
-    test_cluster::{PauseKind, TestCluster, address, agent, checked, member, now, service},
+    test_cluster::{
+        PauseKind, TestCluster, address, agent_member, checked_update, member, now, service,
+    },
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -87,7 +89,7 @@ fn resumed_records_are_checked_by_the_first_input() {
         Arc::default(),
         1,
     );
-    core.handle_local_update(checked(record("us", 0)), now(100));
+    core.handle_local_update(checked_update(record("us", 0)), now(100));
     assert_eq!(core.snapshot().service("other", "s"), None);
     let ours = core.snapshot().service("us", "s").map(|own| own.updated);
     assert!(ours.is_some_and(|stamp| stamp <= now(101).wall), "{ours:?}");
@@ -125,7 +127,7 @@ fn clock_that_is_years_off_hides_no_service() {
     ] {
         let mut lab = joined(&errors);
         lab.run(5 * SECOND);
-        lab.expect(&["h0/s", "h1/s"]);
+        lab.assert_all_see(&["h0/s", "h1/s"]);
         assert_eq!(corrections(&lab), expected);
     }
     for wrong in [-30 * YEAR, -YEAR, -900, 900, YEAR, 30 * YEAR] {
@@ -134,7 +136,7 @@ fn clock_that_is_years_off_hides_no_service() {
             errors[host] = wrong;
             let mut lab = joined(&errors);
             lab.run(5 * SECOND);
-            lab.expect(&["h0/s", "h1/s", "h2/s"]);
+            lab.assert_all_see(&["h0/s", "h1/s", "h2/s"]);
             assert_eq!(corrections(&lab), errors.map(|error| -error));
         }
     }
@@ -153,18 +155,18 @@ fn clock_step_hides_no_service() {
     for error in [-2 * YEAR, 2 * YEAR] {
         let mut lab = joined(&[0, 0, 0]);
         lab.run(2 * MINUTE);
-        lab.hosts[1].error = error;
-        lab.stop(1, "s");
+        lab.hosts[1].clock_offset = error;
+        lab.stop_service(1, "s");
         lab.announce(1, "t");
         lab.run(SECOND);
-        lab.expect(&["h0/s", "h1/t", "h2/s"]);
+        lab.assert_all_see(&["h0/s", "h1/t", "h2/s"]);
         assert_eq!(corrections(&lab), [0, -error, 0]);
-        lab.hosts[1].error = 0;
-        lab.stop(1, "t");
+        lab.hosts[1].clock_offset = 0;
+        lab.stop_service(1, "t");
         lab.run(SECOND);
-        lab.expect(&["h0/s", "h2/s"]);
+        lab.assert_all_see(&["h0/s", "h2/s"]);
         lab.run(2 * MINUTE);
-        lab.expect(&["h0/s", "h2/s"]);
+        lab.assert_all_see(&["h0/s", "h2/s"]);
         assert_eq!(corrections(&lab), [0, 0, 0]);
     }
 }
@@ -174,16 +176,16 @@ fn either_clock_of_two_hosts_may_be_set() {
     for error in [-2 * YEAR, 2 * YEAR] {
         let mut lab = joined(&[0, 0]);
         lab.run(2 * MINUTE);
-        lab.hosts[0].error = error;
+        lab.hosts[0].clock_offset = error;
         lab.announce(0, "t");
-        lab.stop(1, "s");
+        lab.stop_service(1, "s");
         lab.run(MINUTE);
-        lab.expect(&["h0/s", "h0/t"]);
-        lab.hosts[0].error = 0;
-        lab.stop(0, "t");
+        lab.assert_all_see(&["h0/s", "h0/t"]);
+        lab.hosts[0].clock_offset = 0;
+        lab.stop_service(0, "t");
         lab.announce(1, "s");
         lab.run(MINUTE);
-        lab.expect(&["h0/s", "h1/s"]);
+        lab.assert_all_see(&["h0/s", "h1/s"]);
         assert_eq!(corrections(&lab), [0, 0]);
     }
 }
@@ -193,12 +195,12 @@ fn clock_corrected_before_the_join_has_no_effect() {
     let mut lab = TestCluster::new(&[5 * YEAR]);
     lab.announce(0, "t");
     lab.run(MINUTE);
-    lab.hosts[0].error = 0;
+    lab.hosts[0].clock_offset = 0;
     lab.run(2 * MINUTE);
-    let host = lab.add(0);
+    let host = lab.add_host(0);
     lab.join(host, 0);
     lab.run(5 * SECOND);
-    lab.expect(&["h0/s", "h0/t", "h1/s"]);
+    lab.assert_all_see(&["h0/s", "h0/t", "h1/s"]);
     assert_eq!(corrections(&lab), [0, 0]);
 }
 
@@ -210,13 +212,13 @@ fn tombstones_stamped_by_a_wrong_clock_persist() {
     // stopped, and holds the service as alive.
     lab.declare_dead(1);
     lab.sleep(1, PauseKind::Stopped);
-    lab.hosts[0].error = 2 * YEAR;
+    lab.hosts[0].clock_offset = 2 * YEAR;
     lab.run(MINUTE);
-    lab.stop(0, "s");
+    lab.stop_service(0, "s");
     lab.run(MINUTE);
     lab.wake(1);
     lab.run(MINUTE);
-    lab.expect(&["h1/s"]);
+    lab.assert_all_see(&["h1/s"]);
 }
 
 #[test]
@@ -231,7 +233,7 @@ fn suspended_host_revives_no_deleted_records() {
                 lab.declare_dead(2);
             }
             lab.run(MINUTE);
-            lab.stop(0, "s");
+            lab.stop_service(0, "s");
             lab.run(240 * MINUTE);
             let stored = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
             assert_eq!(stored(0), None, "the tombstone has expired");
@@ -241,10 +243,13 @@ fn suspended_host_revives_no_deleted_records() {
             for _ in 0..600 {
                 lab.run(SECOND / 10);
                 for host in 0..2 {
-                    assert!(!lab.seen_by(host).contains(&"h0/s".to_owned()), "{how:?}");
+                    assert!(
+                        !lab.services_seen_by(host).contains(&"h0/s".to_owned()),
+                        "{how:?}"
+                    );
                 }
             }
-            lab.expect(&["h1/s", "h2/own", "h2/s"]);
+            lab.assert_all_see(&["h1/s", "h2/own", "h2/s"]);
         }
     }
 }
@@ -258,11 +263,11 @@ fn resumed_host_shows_only_own_services_until_an_exchange() {
     lab.hosts[2].cut_off = true;
     lab.wake(2);
     lab.run(MINUTE);
-    assert_eq!(lab.seen_by(2), ["h2/s"]);
+    assert_eq!(lab.services_seen_by(2), ["h2/s"]);
     assert_eq!(lab.hosts[2].core.snapshot().members.size(), 3);
     lab.hosts[2].cut_off = false;
     lab.run(MINUTE);
-    lab.expect(&["h0/s", "h1/s", "h2/s"]);
+    lab.assert_all_see(&["h0/s", "h1/s", "h2/s"]);
 }
 
 #[test]
@@ -276,7 +281,7 @@ fn short_suspends_without_an_exchange_add_up() {
             lab.hosts[1].cut_off = cut_off;
             lab.wake(1);
             lab.run(MINUTE);
-            let forgot = lab.seen_by(1) == ["h1/s"];
+            let forgot = lab.services_seen_by(1) == ["h1/s"];
             assert_eq!(forgot, forgets && nap == 1, "{nap}");
         }
     }
@@ -287,11 +292,11 @@ fn join_completes_when_records_have_arrived() {
     for cut_off in [false, true] {
         let mut lab = joined(&[0; 5]);
         lab.run(MINUTE);
-        let host = lab.start(0);
+        let host = lab.add_unjoined_host(0);
         lab.join(host, 0);
         lab.run(SECOND / 10);
         // The reply has arrived, and the records are in transit.
-        lab.command(host, ClusterMachine::first_join_attempted);
+        lab.with_machine(host, ClusterMachine::first_join_attempted);
         let has_joined = |lab: &TestCluster| lab.hosts[host].core.replica().has_joined();
         assert!(!has_joined(&lab));
         lab.hosts[host].cut_off = cut_off;
@@ -304,7 +309,12 @@ fn join_completes_when_records_have_arrived() {
             assert_eq!(waited, 2 * SECOND);
         } else {
             assert!(waited < SECOND, "{waited:?}");
-            assert_eq!(lab.seen_by(host).len(), 6, "{:?}", lab.seen_by(host));
+            assert_eq!(
+                lab.services_seen_by(host).len(),
+                6,
+                "{:?}",
+                lab.services_seen_by(host)
+            );
         }
     }
 }
@@ -313,7 +323,7 @@ fn join_completes_when_records_have_arrived() {
 fn joining_agent_compares_clocks_at_once() {
     let mut lab = joined(&[0; 8]);
     lab.run(2 * MINUTE);
-    let host = lab.add(0);
+    let host = lab.add_host(0);
     lab.join(host, 0);
     lab.run(SECOND);
     let peers = lab.hosts[..8].iter();
@@ -341,7 +351,7 @@ fn impossible_stamps_cause_few_exchanges() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(8, 64)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::quick_or_full_suite(8, 64)))]
 
     #[test]
     fn wrong_clocks_neither_lose_nor_revive_services(
@@ -359,18 +369,18 @@ proptest! {
         }
         lab.run(3 * SECOND);
         for (host, error) in set {
-            lab.hosts[host.index(errors.len())].error = error;
+            lab.hosts[host.index(errors.len())].clock_offset = error;
             lab.run(2 * SECOND);
         }
         for host in 1..errors.len() {
-            lab.stop(host, "gone");
+            lab.stop_service(host, "gone");
         }
         lab.run(2 * MINUTE);
         let expected: Vec<String> = (0..errors.len()).map(|host| format!("h{host}/s")).collect();
         let expected: Vec<&str> = expected.iter().map(String::as_str).collect();
-        lab.expect(&expected);
+        lab.assert_all_see(&expected);
         let hosts = lab.hosts.iter().zip(corrections(&lab));
-        let times: Vec<i64> = hosts.map(|(host, correction)| host.error + correction).collect();
+        let times: Vec<i64> = hosts.map(|(host, correction)| host.clock_offset + correction).collect();
         let (first, last) = (times.iter().min(), times.iter().max());
         prop_assert!(last.zip(first).is_some_and(|(last, first)| last - first < 600), "{:?}", times);
     }
@@ -416,7 +426,7 @@ fn accepted_record_is_relayed_unchanged() {
 #[test]
 fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
-    let newcomer = |number: usize| Event::Joined(agent(&format!("m{number}"), number));
+    let newcomer = |number: usize| Event::Joined(agent_member(&format!("m{number}"), number));
     let caught_up = |core: &mut ClusterMachine, at: u64| {
         core.tick(now(at));
         let actions = core.take_actions().into_iter();
@@ -432,11 +442,11 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
         let state = anti_entropy::Message::Same { members }.encode(&head);
         core.handle_gossip_event(Event::RemoteState { state, join: false }, now(at));
     };
-    for few in 1..JOINS_BEFORE_SYNC {
+    for few in 1..JOINS_BEFORE_EXTRA_SYNC {
         core.handle_gossip_event(newcomer(few), now(100));
     }
     assert_eq!(caught_up(&mut core, 110), 0);
-    core.handle_gossip_event(newcomer(JOINS_BEFORE_SYNC), now(110));
+    core.handle_gossip_event(newcomer(JOINS_BEFORE_EXTRA_SYNC), now(110));
     assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {
@@ -459,14 +469,14 @@ const DRAIN: DrainOperation = DrainOperation::Drain { timeout: None };
 
 /// Sends the first host a drain command for its instance `s`.
 fn order(lab: &mut TestCluster, order: DrainOperation) -> DrainResult {
-    let commanded = lab.command(0, |core, now| core.apply_drain_command("s", order, now));
+    let commanded = lab.with_machine(0, |core, now| core.apply_drain_command("s", order, now));
     commanded.expect("local instance")
 }
 
 /// Makes the first host request confirmations for its instance `s`.
 fn inquire(lab: &mut TestCluster, timeout: Duration) {
     let subject = AckSubject::OwnRecord("s".into());
-    lab.command(0, |core, now| {
+    lab.with_machine(0, |core, now| {
         core.start_ack_query(subject, timeout, false, now)
     });
 }
@@ -486,18 +496,18 @@ fn drain_is_confirmed_once_all_routes_include_it() {
     let mut lab = joined(&[0; 4]);
     lab.run(5 * SECOND);
     // This host has the record, but its routes do not include it yet.
-    lab.hosts[3].routes = false;
+    lab.hosts[3].applies_routes = false;
     order(&mut lab, DRAIN);
     inquire(&mut lab, 30 * SECOND);
     lab.run(SECOND);
     assert_eq!(status_at(&lab, 3, "s"), Status::Draining);
     assert_eq!(outcome(&lab), None);
-    lab.hosts[3].routes = true;
+    lab.hosts[3].applies_routes = true;
     lab.run(SECOND);
     let applied = outcome(&lab).expect("all have answered");
     assert_eq!(confirmed(&applied), ["h0", "h1", "h2", "h3"]);
     assert!(applied.unconfirmed.is_empty() && applied.not_asked.is_empty());
-    let kept = lab.hosts[0].kept.as_ref().map(Vec::len);
+    let kept = lab.hosts[0].stored_drains.as_ref().map(Vec::len);
     assert_eq!(kept, Some(1));
 
     order(&mut lab, DrainOperation::Undrain);
@@ -508,7 +518,7 @@ fn drain_is_confirmed_once_all_routes_include_it() {
     for host in 0..4 {
         assert_eq!(status_at(&lab, host, "s"), Status::Alive);
     }
-    assert_eq!(lab.hosts[0].kept.as_ref().map(Vec::len), Some(0));
+    assert_eq!(lab.hosts[0].stored_drains.as_ref().map(Vec::len), Some(0));
 }
 
 #[test]
@@ -563,7 +573,7 @@ fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
     let go = member("go", 9, r#"{"ClusterName":"c","State":"Running"}"#);
     let serf = member("serf", 9, &b"\xff\x81\xa4role\xa3web"[..]);
     for host in 0..2 {
-        lab.command(host, |core, now| {
+        lab.with_machine(host, |core, now| {
             core.handle_gossip_event(Event::Joined(go.clone()), now);
             core.handle_gossip_event(Event::Joined(serf.clone()), now);
         });
@@ -597,7 +607,7 @@ fn drain_timeout_reaches_all_hosts() {
     for host in 0..3 {
         assert_eq!(status_at(&lab, host, "s"), Status::Alive);
     }
-    assert_eq!(lab.hosts[0].kept.as_ref().map(Vec::len), Some(0));
+    assert_eq!(lab.hosts[0].stored_drains.as_ref().map(Vec::len), Some(0));
 }
 
 #[test]
@@ -605,7 +615,7 @@ fn agents_confirm_routing_of_a_remote_instance() {
     let mut lab = joined(&[0; 3]);
     lab.run(5 * SECOND);
     let ask = |lab: &mut TestCluster, is_routed| {
-        lab.command(1, |core, now| {
+        lab.with_machine(1, |core, now| {
             let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
             let subject = AckSubject::Routing(ExpectedRouting { records, is_routed });

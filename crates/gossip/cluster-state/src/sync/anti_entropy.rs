@@ -36,7 +36,7 @@
 //! sends a *hello*: a JSON state in Go Sidecar's format with only its own records, plus a root in a
 //! field that Go Sidecar ignores. A running agent responds to a hello with its whole catalog, and
 //! the joining agent then compares digests in an extra exchange. Only the simulator passes a hello
-//! to [`reply`], which responds with `same` or `digest`.
+//! to [`reply_to_opening_message`], which responds with `same` or `digest`.
 //!
 //! In a cluster of more than 64 members, a joining agent that gets a digest with many differences
 //! requests the records from a random member, not from its seed. If one message brings more than 64
@@ -56,12 +56,12 @@ use memberlist::STREAM_USER_BYTES_MAX;
 /// numbers its message types from 0.
 pub(crate) const MAGIC_BYTE: u8 = 0xd1;
 const KIND_ROOT: u8 = b'R';
-const KIND_SAME: u8 = b'S';
+const KIND_SAME_RECORDS: u8 = b'S';
 const KIND_DIGEST: u8 = b'D';
 const KIND_OFFER: u8 = b'O';
-const KIND_ANSWER: u8 = b'A';
+const KIND_RECORDS: u8 = b'A';
 const KIND_HOST_DIGESTS: u8 = b'H';
-const KIND_WANT: u8 = b'W';
+const KIND_WANT_HOSTS: u8 = b'W';
 const KIND_CONFIRM: u8 = b'C';
 const KIND_CONFIRMED: u8 = b'K';
 const KIND_CONFIRM_ROUTING: u8 = b'V';
@@ -85,7 +85,7 @@ const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 
 /// Size of the encoded records at which a new message is started: half the size limit of a stream
 /// message.
-const BATCH_BYTES: usize = 512 * 1024;
+const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// Maximum messages sent in response to one message; the next exchange brings the rest.
@@ -156,15 +156,15 @@ pub enum Message {
         records: Bytes,
     },
     /// Records that the receiver lacks or has in an older version.
-    Answer {
+    Records {
         /// The records, as JSON.
         records: Bytes,
     },
     /// Hashes of the sender's records for each host.
-    Outline(HostDigests),
+    HostDigests(HostDigests),
     /// Requests the records of these hosts, identified by their name hashes in the per-host
     /// digests.
-    Want(Vec<u64>),
+    WantHosts(Vec<u64>),
     /// Asks the receiver to confirm once its routes reflect these records; see
     /// [`crate::route_ack`].
     Confirm {
@@ -194,28 +194,28 @@ pub enum Message {
         host_key: Bytes,
     },
     /// Reply to a `Follow` request, with the catalog changes since the follower's position.
-    News {
+    FeedUpdate {
         /// The feed position after applying these changes.
         position: FeedPosition,
         /// Whether `records` is the whole catalog rather than only the changes.
-        is_whole: bool,
+        is_full_catalog: bool,
         /// The records, as JSON.
         records: Bytes,
     },
     /// Reply to a `Reach` request, with the result of the connection test.
-    Reached {
+    ReachReport {
         /// The report, as JSON.
         report: Bytes,
     },
     /// An application-level query; see [`crate::peer_query`].
     Query {
         /// The query, in the application's format.
-        question: Bytes,
+        query: Bytes,
     },
     /// Response to an application-level query.
-    QueryAnswer {
+    QueryResponse {
         /// The response, in the application's format.
-        answer: Bytes,
+        response: Bytes,
     },
 }
 
@@ -224,7 +224,7 @@ pub enum Message {
 pub enum MessageDecodeError {
     /// The message is truncated within its header, or belongs to another protocol.
     #[error("cannot decode the head of a message of an exchange")]
-    Head,
+    Header,
     /// The message kind (given here) is unknown, or the body is malformed for that kind.
     #[error("cannot decode a message of an exchange: kind {0:?} is unknown, or its body malformed")]
     Body(char),
@@ -244,7 +244,7 @@ impl Message {
                 let members = members.as_slice().as_flattened();
                 (KIND_ROOT, [&records.to_le_bytes()[..], members].concat())
             }
-            Self::Same { members } => (KIND_SAME, vec![*members as u8]),
+            Self::Same { members } => (KIND_SAME_RECORDS, vec![*members as u8]),
             Self::Digest { members, digest } => (
                 KIND_DIGEST,
                 [&[*members as u8][..], &digest.to_bytes()].concat(),
@@ -252,10 +252,10 @@ impl Message {
             Self::Offer { buckets, records } => {
                 (KIND_OFFER, [&encode_buckets(buckets)[..], records].concat())
             }
-            Self::Answer { records } => (KIND_ANSWER, records.to_vec()),
-            Self::Outline(outline) => (KIND_HOST_DIGESTS, outline.to_bytes()),
-            Self::Want(hosts) => (
-                KIND_WANT,
+            Self::Records { records } => (KIND_RECORDS, records.to_vec()),
+            Self::HostDigests(host_digests) => (KIND_HOST_DIGESTS, host_digests.to_bytes()),
+            Self::WantHosts(hosts) => (
+                KIND_WANT_HOSTS,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
             Self::Confirm {
@@ -275,9 +275,9 @@ impl Message {
             Self::Follow { position, host_key } => {
                 (KIND_FOLLOW, [&position.to_bytes()[..], host_key].concat())
             }
-            Self::News {
+            Self::FeedUpdate {
                 position,
-                is_whole,
+                is_full_catalog: is_whole,
                 records,
             } => {
                 let flag = [u8::from(*is_whole)];
@@ -286,9 +286,9 @@ impl Message {
                     [&position.to_bytes()[..], &flag, records].concat(),
                 )
             }
-            Self::Reached { report } => (KIND_REACH_REPORT, report.to_vec()),
-            Self::Query { question } => (KIND_QUERY, question.to_vec()),
-            Self::QueryAnswer { answer } => (KIND_QUERY_RESPONSE, answer.to_vec()),
+            Self::ReachReport { report } => (KIND_REACH_REPORT, report.to_vec()),
+            Self::Query { query: question } => (KIND_QUERY, question.to_vec()),
+            Self::QueryResponse { response: answer } => (KIND_QUERY_RESPONSE, answer.to_vec()),
         };
         let mut out = vec![MAGIC_BYTE, kind];
         head.write(&mut out);
@@ -302,10 +302,10 @@ impl Message {
     /// The message is truncated, too long, or of an unknown kind.
     pub fn decode(bytes: &Bytes) -> Result<(MessageHeader, Self), MessageDecodeError> {
         let [MAGIC_BYTE, kind, ..] = **bytes else {
-            return Err(MessageDecodeError::Head);
+            return Err(MessageDecodeError::Header);
         };
         let (head, body) =
-            MessageHeader::read(&bytes.slice(2..)).ok_or(MessageDecodeError::Head)?;
+            MessageHeader::read(&bytes.slice(2..)).ok_or(MessageDecodeError::Header)?;
         let message = Self::decode_body(kind, body);
         let message = message.ok_or(MessageDecodeError::Body(kind as char))?;
         Ok((head, message))
@@ -321,7 +321,7 @@ impl Message {
                 };
                 Self::Root { records, members }
             }
-            KIND_SAME => match read_table_comparison(&body)? {
+            KIND_SAME_RECORDS => match read_table_comparison(&body)? {
                 (members, []) => Self::Same { members },
                 _ => return None,
             },
@@ -334,9 +334,11 @@ impl Message {
                 buckets: decode_buckets(body.get(..BUCKET_BITMAP_BYTES)?)?,
                 records: body.slice(BUCKET_BITMAP_BYTES..),
             },
-            KIND_ANSWER => Self::Answer { records: body },
-            KIND_HOST_DIGESTS => Self::Outline(HostDigests::from_bytes(&body)?),
-            KIND_WANT => Self::Want(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?),
+            KIND_RECORDS => Self::Records { records: body },
+            KIND_HOST_DIGESTS => Self::HostDigests(HostDigests::from_bytes(&body)?),
+            KIND_WANT_HOSTS => {
+                Self::WantHosts(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?)
+            }
             KIND_CONFIRM | KIND_CONFIRM_ROUTING => {
                 let (number, rest) = read_u64(&body)?;
                 let (is_routed, records) = match rest {
@@ -360,16 +362,16 @@ impl Message {
                 Self::Follow { position, host_key }
             }
             KIND_FEED_UPDATE => match FeedPosition::read(&body)? {
-                (position, [flag @ (0 | 1), records @ ..]) => Self::News {
+                (position, [flag @ (0 | 1), records @ ..]) => Self::FeedUpdate {
                     position,
-                    is_whole: *flag == 1,
+                    is_full_catalog: *flag == 1,
                     records: body.slice_ref(records),
                 },
                 _ => return None,
             },
-            KIND_REACH_REPORT => Self::Reached { report: body },
-            KIND_QUERY => Self::Query { question: body },
-            KIND_QUERY_RESPONSE => Self::QueryAnswer { answer: body },
+            KIND_REACH_REPORT => Self::ReachReport { report: body },
+            KIND_QUERY => Self::Query { query: body },
+            KIND_QUERY_RESPONSE => Self::QueryResponse { response: body },
             _ => return None,
         })
     }
@@ -508,7 +510,7 @@ fn root_from_hello(state: &[u8]) -> Option<Bytes> {
 
 /// Reply to `theirs`, the opening message of another member, when both sides send their member
 /// tables.
-pub fn reply(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
+pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
     let root = root_from_hello(theirs);
     let theirs = root.as_ref().unwrap_or(theirs);
     if !Message::has_magic(theirs) {
@@ -568,7 +570,10 @@ pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -
     if buckets.len() <= NORMAL_DIFFERING_BUCKETS_MAX || ours.hosts.size() > HOST_DIGESTS_MAX {
         return encode_offers(ours, buckets, clock);
     }
-    vec![Message::Outline(ours.host_digests()).encode(&MessageHeader::from_snapshot(ours, clock))]
+    vec![
+        Message::HostDigests(ours.host_digests())
+            .encode(&MessageHeader::from_snapshot(ours, clock)),
+    ]
 }
 
 /// Returns the messages for a peer that has sent the per-host digests `theirs`.
@@ -583,14 +588,14 @@ pub fn respond_to_host_digests(
     } = ours.compare_host_digests(theirs);
     wanted.truncate(STREAM_USER_BYTES_MAX / 2 / size_of::<u64>());
     let head = MessageHeader::from_snapshot(ours, clock);
-    let want = (!wanted.is_empty()).then(|| Message::Want(wanted).encode(&head));
+    let want = (!wanted.is_empty()).then(|| Message::WantHosts(wanted).encode(&head));
     want.into_iter()
         .chain(encode_record_batches(&head, &offered))
         .collect()
 }
 
 /// Returns the messages for a peer that has requested the records of these hosts.
-pub fn respond_to_want(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
+pub fn respond_to_want_hosts(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
     encode_record_batches(
         &MessageHeader::from_snapshot(ours, clock),
         ours.records_of_hosts(hosts),
@@ -636,35 +641,39 @@ fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<
     offers
 }
 
-/// Splits records into [`Message::Answer`] messages of bounded size.
+/// Splits records into [`Message::Records`] messages of bounded size.
 pub fn encode_record_batches<'a>(
     head: &MessageHeader,
     records: impl IntoIterator<Item = &'a Arc<Service>>,
 ) -> Vec<Bytes> {
-    let mut answers = Vec::new();
+    let mut messages = Vec::new();
     let mut batch = RecordBatch::default();
     let close = |batch: &mut RecordBatch| {
         let records = batch.take();
-        Message::Answer { records }.encode(head)
+        Message::Records { records }.encode(head)
     };
     for record in records {
         if !batch.push(record) && !batch.is_empty() {
-            answers.push(close(&mut batch));
+            messages.push(close(&mut batch));
             batch.push(record);
         }
         if batch.is_full() {
-            answers.push(close(&mut batch));
+            messages.push(close(&mut batch));
         }
     }
     if !batch.is_empty() {
-        answers.push(close(&mut batch));
+        messages.push(close(&mut batch));
     }
-    answers.truncate(RESPONSE_MESSAGES_MAX);
-    answers
+    messages.truncate(RESPONSE_MESSAGES_MAX);
+    messages
 }
 
 /// Builds the [`Message::Confirm`] that asks a peer to confirm these records.
-pub fn confirm_request(number: u64, is_routed: Option<bool>, records: &[Arc<Service>]) -> Message {
+pub fn build_confirm_request(
+    number: u64,
+    is_routed: Option<bool>,
+    records: &[Arc<Service>],
+) -> Message {
     let mut batch = RecordBatch::default();
     for record in records {
         // All records fit, because their number is limited.
@@ -701,7 +710,7 @@ impl RecordBatch {
 
     /// Whether the next record should go into a new message.
     fn is_full(&self) -> bool {
-        self.text.len() >= BATCH_BYTES
+        self.text.len() >= RECORD_BATCH_TARGET_BYTES
     }
 
     fn take(&mut self) -> Bytes {

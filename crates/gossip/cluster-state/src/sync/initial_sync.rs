@@ -52,7 +52,7 @@ impl InitialSync {
     }
 
     /// Starts the timeout after the first join was tried.
-    pub fn join_tried(&mut self, now: Instant) {
+    pub fn start_timeout(&mut self, now: Instant) {
         self.deadline.get_or_insert(now + INITIAL_RECORDS_TIMEOUT);
     }
 

@@ -26,7 +26,7 @@ const KIND_STATUS_UPDATE: u8 = b'U';
 const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
 /// dropped.
-const EARLY_UPDATES_MAX: usize = 64;
+const BUFFERED_UPDATES_MAX: usize = 64;
 
 /// Compact message that changes only the status and timestamp of a record that the receiver already
 /// has.
@@ -45,12 +45,12 @@ pub struct StatusUpdate {
 
 /// Updates that have arrived before their records, the oldest first.
 #[derive(Debug, Default)]
-pub struct EarlyUpdates(VecDeque<StatusUpdate>);
+pub struct BufferedStatusUpdates(VecDeque<StatusUpdate>);
 
-impl EarlyUpdates {
+impl BufferedStatusUpdates {
     /// Keeps an update until its record arrives.
     pub fn keep(&mut self, update: StatusUpdate) {
-        if self.0.len() == EARLY_UPDATES_MAX {
+        if self.0.len() == BUFFERED_UPDATES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(update);
@@ -74,7 +74,7 @@ impl EarlyUpdates {
 
 impl StatusUpdate {
     /// Whether `bytes` begin like a status update.
-    pub fn has_prefix(bytes: &[u8]) -> bool {
+    pub fn is_status_update(bytes: &[u8]) -> bool {
         bytes.starts_with(&[MAGIC_BYTE, KIND_STATUS_UPDATE])
     }
 
@@ -141,7 +141,7 @@ mod tests {
         let news = service("a", "1", 2, Status::Unhealthy);
         let bytes = StatusUpdate::encode(&news).expect("stamp in range");
         assert_eq!(bytes.len(), FIXED_HEADER_BYTES + 2);
-        assert!(StatusUpdate::has_prefix(&bytes));
+        assert!(StatusUpdate::is_status_update(&bytes));
         let update = StatusUpdate::decode(&bytes).expect("valid update");
         assert_eq!(update.applied_to(&stored), Some(news));
         let other = Service {

@@ -19,7 +19,7 @@ const UNREADY_INSTANCES_MAX: usize = 4096;
 
 /// Rate-limits the log lines for catalog changes.
 #[derive(Debug, Default)]
-pub(crate) struct ChangeLog {
+pub(crate) struct ChangeLogger {
     began: Option<Instant>,
     logged: usize,
     /// Number of changes without their own line, by their new status.
@@ -28,7 +28,7 @@ pub(crate) struct ChangeLog {
     unready: BTreeSet<String>,
 }
 
-impl ChangeLog {
+impl ChangeLogger {
     /// Logs these changes. If a rate-limit window has ended, also logs how many changes it
     /// suppressed, so call this at the deadline even if there are no changes.
     pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
@@ -77,7 +77,7 @@ impl ChangeLog {
         }
     }
 
-    /// When [`ChangeLog::log_changes`] must be called even without new changes, to log the count of
+    /// When [`ChangeLogger::log_changes`] must be called even without new changes, to log the count of
     /// suppressed ones.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let began = self.began.filter(|_| !self.suppressed.is_empty())?;
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn few_changes_are_logged_and_many_are_counted() {
         let start = Instant::now();
-        let mut log = ChangeLog::default();
+        let mut log = ChangeLogger::default();
         let (alive, gone) = (changes(15, Status::Alive), changes(500, Status::Tombstone));
         assert_eq!(
             log.select_log_lines(&changes(1, Status::Unknown), start),

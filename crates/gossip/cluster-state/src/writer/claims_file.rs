@@ -23,7 +23,7 @@ const CLAIMS_FILE: StateFile = StateFile {
     // A stale file is worse than none: it could make a service wait for a port that it already
     // owns.
     kind: RetentionPolicy::MustBeFresh,
-    loss_effect: "only the cluster remembers which services own their ports",
+    consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
 /// Delay after a write, per claim in the file. This keeps CPU use low during a burst of changes,
@@ -64,11 +64,11 @@ pub async fn persist_changes(
 ) {
     while changed_or_shutdown(&mut claims_rx, &shutdown).await {
         let local_claims = claims_rx.borrow_and_update().clone();
-        let pause = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
+        let delay = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
         directory
             .save_json(CLAIMS_FILE, &to_file_format(local_claims))
             .await;
-        shutdown.run_until_cancelled(sleep(pause)).await;
+        shutdown.run_until_cancelled(sleep(delay)).await;
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(CLAIMS_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(CLAIMS_FILE, |directory| {
             CLAIMS_FILE.encode(&to_file_format(load(directory)))
         });
     }

@@ -17,14 +17,14 @@ use routes::{RouteDeriver, View};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use self::{change_logging::ChangeLog, claims_file::StoredClaims, suspend::SuspendDetector};
+use self::{change_logging::ChangeLogger, claims_file::StoredClaims, suspend::SuspendDetector};
 pub use crate::drains::{DrainOperation, InstanceKey};
 use crate::{
     attachment_state::Attachment,
     drains::drains_file::StoredDrains,
     readiness::{self, ReadinessGate, StartupProgress},
     replica::{DrainResult, HoldOperation, TooManyHolds},
-    route_ack::{AckResult, AckSubject, ExpectedRouting, RoutedState},
+    route_ack::{AckResult, AckSubject, AppliedRoutes, ExpectedRouting},
     state_machine::{
         Action, ClusterMachine, MemberChange,
         step_timings::{StepTiming, WriterTimings},
@@ -63,7 +63,7 @@ pub struct DrainRequest {
     /// ID of the instance.
     pub id: String,
     /// Whether to drain or undrain.
-    pub order: DrainOperation,
+    pub operation: DrainOperation,
     /// Timeout for the confirmations of all agents; `None` if the client does not wait for them.
     pub wait: Option<Duration>,
     /// Receives the outcome.
@@ -76,7 +76,7 @@ pub enum DrainOutcome {
     /// The command has been applied, or was already in effect.
     Done {
         /// The status of the instance.
-        done: DrainResult,
+        result: DrainResult,
         /// Revision of the stored drains that contains the change.
         drains_revision: u64,
         /// The confirmations, if the client waits for them.
@@ -90,7 +90,7 @@ pub enum DrainOutcome {
 #[derive(Debug)]
 pub struct HostDrainRequest {
     /// Whether to drain or undrain.
-    pub order: DrainOperation,
+    pub operation: DrainOperation,
     /// Receives the drains to store, once the published view shows the change.
     pub reply_tx: oneshot::Sender<StoredDrains>,
 }
@@ -102,20 +102,20 @@ pub struct HoldRequest {
     /// Name of the service.
     pub service: String,
     /// Whether to start, renew or end the hold.
-    pub order: HoldOperation,
+    pub operation: HoldOperation,
     /// Receives the outcome, once the published view shows the change.
     pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
 }
 
 /// A request to ask all agents whether they route to instances.
 #[derive(Debug)]
-pub struct RoutingRequest {
+pub struct ConfirmRoutingRequest {
     /// The instances, by host and ID.
     pub instances: Vec<InstanceKey>,
     /// `true` to confirm that the agents route to all of the instances, `false` to none of them.
     pub is_routed: bool,
     /// Timeout for the confirmations.
-    pub within: Duration,
+    pub timeout: Duration,
     /// Receives the result. Dropping the receiver cancels the query.
     pub applied_tx: oneshot::Sender<AckResult>,
 }
@@ -128,9 +128,9 @@ enum WriterInput {
     Drain(DrainRequest),
     HostDrain(HostDrainRequest),
     Hold(HoldRequest),
-    Routing(RoutingRequest),
+    Routing(ConfirmRoutingRequest),
     WriterCommand(WriterCommand),
-    Routed(RoutedState),
+    Routed(AppliedRoutes),
     Tick,
 }
 
@@ -148,11 +148,11 @@ pub struct WriterReceivers {
     /// Requests to take or end the hold of a service.
     pub hold_rx: mpsc::Receiver<HoldRequest>,
     /// Requests to ask all agents whether they route to instances.
-    pub routing_rx: mpsc::Receiver<RoutingRequest>,
+    pub routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
     /// Commands of the agent.
     pub commands_rx: mpsc::Receiver<WriterCommand>,
     /// The routes that the data plane has applied.
-    pub routed_rx: watch::Receiver<RoutedState>,
+    pub routed_rx: watch::Receiver<AppliedRoutes>,
     /// This host's local state, on which its routes depend.
     pub host_rx: watch::Receiver<LocalHost>,
 }
@@ -179,12 +179,12 @@ pub struct WriterSenders {
 pub struct CatalogWriter {
     core: ClusterMachine,
     gossip: memberlist::Handle,
-    awake: Arc<SuspendDetector>,
+    suspend_detector: Arc<SuspendDetector>,
     outputs: WriterSenders,
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
-    applied_txs: BTreeMap<u64, oneshot::Sender<AckResult>>,
+    ack_result_txs: BTreeMap<u64, oneshot::Sender<AckResult>>,
     /// Reply channels of host drain requests, which are answered once a published view shows the
     /// change.
     host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
@@ -192,7 +192,7 @@ pub struct CatalogWriter {
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<Change>,
-    log: ChangeLog,
+    log: ChangeLogger,
 }
 
 impl CatalogWriter {
@@ -201,22 +201,22 @@ impl CatalogWriter {
     pub fn new(
         core: ClusterMachine,
         gossip: memberlist::Handle,
-        awake: Arc<SuspendDetector>,
+        suspend_detector: Arc<SuspendDetector>,
         deriver: RouteDeriver,
         outputs: WriterSenders,
     ) -> Self {
         Self {
             core,
             gossip,
-            awake,
+            suspend_detector,
             outputs,
             deriver,
             gate: ReadinessGate::default(),
-            applied_txs: BTreeMap::new(),
+            ack_result_txs: BTreeMap::new(),
             host_drain_txs: Vec::new(),
             hold_txs: Vec::new(),
             unpublished: Vec::new(),
-            log: ChangeLog::default(),
+            log: ChangeLogger::default(),
         }
     }
 
@@ -271,7 +271,7 @@ impl CatalogWriter {
 
     fn handle(&mut self, input: WriterInput) {
         let now = now();
-        let suspension = self.awake.record_activity(now.monotonic);
+        let suspension = self.suspend_detector.record_activity(now.monotonic);
         self.core.set_suspended_total(suspension);
         let timing = timing_counter_for(&input);
         match input {
@@ -279,7 +279,7 @@ impl CatalogWriter {
             WriterInput::Gossip(event) => self.core.handle_gossip_event(event, now),
             WriterInput::Drain(request) => self.handle_drain_request(request, now),
             WriterInput::HostDrain(request) => {
-                self.core.apply_host_drain_command(request.order, now);
+                self.core.apply_host_drain_command(request.operation, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
             WriterInput::Hold(request) => self.handle_hold_request(request, now),
@@ -291,9 +291,9 @@ impl CatalogWriter {
                     records: records.collect(),
                     is_routed: request.is_routed,
                 });
-                self.start_ack_query(subject, request.within, request.applied_tx, now);
+                self.start_ack_query(subject, request.timeout, request.applied_tx, now);
             }
-            WriterInput::Routed(routed) => self.core.set_routed_state(routed, now),
+            WriterInput::Routed(routed) => self.core.set_applied_routes(routed, now),
             WriterInput::WriterCommand(WriterCommand::Joined) => {
                 self.core.first_join_attempted(now);
             }
@@ -338,19 +338,19 @@ impl CatalogWriter {
         applied_tx: oneshot::Sender<AckResult>,
         now: Now,
     ) {
-        let abandoned = self.applied_txs.extract_if(.., |_, tx| tx.is_closed());
+        let abandoned = self.ack_result_txs.extract_if(.., |_, tx| tx.is_closed());
         for (number, _) in abandoned {
             self.core.cancel_ack_query(number);
         }
         let is_detached = self.gossip.is_detached();
         let number = self.core.start_ack_query(subject, within, is_detached, now);
-        self.applied_txs.insert(number, applied_tx);
+        self.ack_result_txs.insert(number, applied_tx);
     }
 
     fn handle_drain_request(&mut self, request: DrainRequest, now: Now) {
         let DrainRequest {
             id,
-            order,
+            operation: order,
             wait,
             reply_tx,
         } = request;
@@ -371,7 +371,7 @@ impl CatalogWriter {
         self.execute_actions();
         let kept = self.outputs.stored_drains_tx.borrow().revision;
         let outcome = DrainOutcome::Done {
-            done,
+            result: done,
             drains_revision: kept,
             applied_rx,
         };
@@ -382,7 +382,7 @@ impl CatalogWriter {
     fn handle_hold_request(&mut self, request: HoldRequest, now: Now) {
         let outcome = self
             .core
-            .apply_hold_command(&request.service, request.order, now);
+            .apply_hold_command(&request.service, request.operation, now);
         if outcome.is_ok() {
             self.hold_txs.push(request.reply_tx);
         } else {
@@ -428,8 +428,11 @@ impl CatalogWriter {
                     kept.drains = drains;
                     kept.host = self.core.replica().host_drain();
                 }),
-                Action::Applied { number, applied } => {
-                    if let Some(applied_tx) = self.applied_txs.remove(&number) {
+                Action::AckQueryDone {
+                    query_id: number,
+                    result: applied,
+                } => {
+                    if let Some(applied_tx) = self.ack_result_txs.remove(&number) {
                         // The client may have disconnected.
                         let _ = applied_tx.send(applied);
                     }
@@ -463,24 +466,24 @@ impl CatalogWriter {
         self.core.set_host(&host);
         let catalog = self.core.snapshot();
         let replica = self.core.replica();
-        let mut awaited = replica.pending_steps();
+        let mut pending = replica.pending_steps();
         if replica.has_joined() && !self.gate.is_open {
-            awaited.extend(readiness::pending_homes_condition(&host, catalog));
+            pending.extend(readiness::pending_homes_condition(&host, catalog));
             // Report the wait for published ports only if no discovery source is pending: the
             // source's name is more informative.
-            if host.awaits_published_ports && awaited.is_empty() {
-                awaited.push(readiness::PUBLISHED_PORTS_CONDITION);
+            if host.awaits_published_ports && pending.is_empty() {
+                pending.push(readiness::PUBLISHED_PORTS_CONDITION);
             }
         }
         let progress = StartupProgress {
-            pending: awaited,
-            joined: replica.has_joined() && !self.core.awaits_peers(),
-            undecided: !self.gate.is_open && replica.has_unknown_status(),
+            pending,
+            joined: replica.has_joined() && !self.core.is_waiting_for_restarting_peers(),
+            has_unknown_status: !self.gate.is_open && replica.has_unknown_status(),
         };
         // Read this before `update` can open the readiness gate, so that the instances found at
         // startup are not logged as changes.
         let is_started = self.gate.is_open;
-        let awaited = self.gate.update(&progress, Instant::now());
+        let pending = self.gate.update(&progress, Instant::now());
         let is_routing = self.gate.is_open;
         // Routes from an incomplete catalog would lack instances, so there are none until the gate
         // opens.
@@ -492,7 +495,7 @@ impl CatalogWriter {
         self.outputs.view_tx.send_if_modified(|view| {
             let is_newer = view.catalog.version != catalog.version
                 || (is_routing && !Arc::ptr_eq(&view.routes, &routes))
-                || view.pending_steps != awaited
+                || view.pending_steps != pending
                 || *view.host != host;
             if is_newer {
                 *view = Arc::new(View {
@@ -500,7 +503,7 @@ impl CatalogWriter {
                     routes,
                     host: Arc::new(host),
                     is_routing,
-                    pending_steps: awaited,
+                    pending_steps: pending,
                 });
             }
             is_newer

@@ -14,7 +14,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::state_machine::SUSPEND_BEFORE_RESYNC;
+use crate::state_machine::RESYNC_SUSPEND_THRESHOLD;
 
 /// The clock that includes time spent suspended.
 #[cfg(target_os = "linux")]
@@ -30,25 +30,26 @@ pub struct SuspendDetector {
     boot: Duration,
     monotonic: Instant,
     /// Time since boot at the writer's latest input, in seconds.
-    seen: AtomicU64,
+    last_activity_secs: AtomicU64,
 }
 
 impl SuspendDetector {
     /// Creates a detector that measures suspends from now on.
     pub fn new() -> Self {
-        let boot = boot_time();
+        let boot = time_since_boot();
         Self {
             boot,
             monotonic: Instant::now(),
-            seen: AtomicU64::new(boot.as_secs()),
+            last_activity_secs: AtomicU64::new(boot.as_secs()),
         }
     }
 
     /// Records that the writer handles an input, which it does at least once a minute. Returns the
     /// total time that the machine has been suspended since the start.
     pub fn record_activity(&self, now: Instant) -> Duration {
-        let boot = boot_time();
-        self.seen.store(boot.as_secs(), Ordering::Relaxed);
+        let boot = time_since_boot();
+        self.last_activity_secs
+            .store(boot.as_secs(), Ordering::Relaxed);
         let monotonic = now.saturating_duration_since(self.monotonic);
         boot.saturating_sub(self.boot).saturating_sub(monotonic)
     }
@@ -57,8 +58,8 @@ impl SuspendDetector {
     /// catalog must not be sent to peers. Stays true until the writer handles its next input, and
     /// so notices the suspend.
     pub fn was_suspended_too_long(&self) -> bool {
-        let seen = Duration::from_secs(self.seen.load(Ordering::Relaxed));
-        exceeds_suspend_limit(seen, boot_time())
+        let seen = Duration::from_secs(self.last_activity_secs.load(Ordering::Relaxed));
+        exceeds_suspend_limit(seen, time_since_boot())
     }
 }
 
@@ -69,11 +70,11 @@ impl Default for SuspendDetector {
 }
 
 fn exceeds_suspend_limit(seen: Duration, now: Duration) -> bool {
-    now.saturating_sub(seen) >= SUSPEND_BEFORE_RESYNC
+    now.saturating_sub(seen) >= RESYNC_SUSPEND_THRESHOLD
 }
 
 /// Time since the boot of this host.
-pub fn boot_time() -> Duration {
+pub fn time_since_boot() -> Duration {
     Duration::try_from(clock_gettime(BOOT_TIME)).unwrap_or_default()
 }
 
@@ -91,16 +92,16 @@ mod tests {
     #[test]
     fn gap_in_the_monotonic_clock_is_suspended_time() {
         let now = Instant::now();
-        let before = boot_time();
+        let before = time_since_boot();
         // As if the process had started with the machine, and the monotonic clock had stopped
         // since.
         let awake = SuspendDetector {
             boot: Duration::ZERO,
             monotonic: now,
-            seen: AtomicU64::new(0),
+            last_activity_secs: AtomicU64::new(0),
         };
         let missed = awake.record_activity(now);
-        assert!(missed >= before && missed <= boot_time());
+        assert!(missed >= before && missed <= time_since_boot());
         assert!(awake.record_activity(now + missed * 2).is_zero());
     }
 
@@ -110,8 +111,8 @@ mod tests {
         let second = Duration::from_secs(1);
         assert!(!exceeds_suspend_limit(
             seen,
-            seen + SUSPEND_BEFORE_RESYNC - second
+            seen + RESYNC_SUSPEND_THRESHOLD - second
         ));
-        assert!(exceeds_suspend_limit(seen, seen + SUSPEND_BEFORE_RESYNC));
+        assert!(exceeds_suspend_limit(seen, seen + RESYNC_SUSPEND_THRESHOLD));
     }
 }

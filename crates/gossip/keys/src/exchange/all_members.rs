@@ -20,12 +20,12 @@ impl KeyStore {
     pub(crate) async fn exchange_with_all(
         self: &Arc<Self>,
         members: Vec<Member>,
-        extent: SyncScope,
+        scope: SyncScope,
     ) -> Vec<(Member, Result<ExchangeOutcome, ExchangeError>)> {
         let exchanges = stream::iter(members).map(|member| async move {
             let outcome = match member_meta::host_key(&member.meta) {
                 Some(_) => {
-                    self.exchange(member.addr, ExpectedHost::Named(&member.name), extent)
+                    self.exchange(member.addr, ExpectedHost::Named(&member.name), scope)
                         .await
                 }
                 None => compat::exchange(self, &member).await,
@@ -33,7 +33,7 @@ impl KeyStore {
             if let Err(error) = &outcome {
                 debug!(peer = member.name, %error, "no exchange of keys");
             }
-            self.record_exchange(&member.name, outcome.is_ok());
+            self.record_key_exchange(&member.name, outcome.is_ok());
             (member, outcome)
         });
         exchanges

@@ -86,24 +86,29 @@ pub(crate) async fn exchange_at(
     store: &Arc<KeyStore>,
     address: SocketAddr,
 ) -> Result<ExchangeOutcome, ExchangeError> {
-    let (Some(gossip), Some(gossip_keys)) = (store.gossip(), shareable_document(&store.trust()))
+    let (Some(gossip), Some(gossip_keys)) =
+        (store.gossip(), shareable_document(&store.trust_state()))
     else {
         return Err(unsupported_error());
     };
-    let question = KeyQuery { gossip_keys };
-    let answer = peer_query::query_address(gossip, &store.identity().name, address, &question);
-    let answer: KeyResponse = answer.await.map_err(ExchangeError::Compat)?;
-    if let Some(own_keys) = answer.own_keys {
+    let query = KeyQuery { gossip_keys };
+    let response = peer_query::query_address(gossip, &store.identity().name, address, &query);
+    let response: KeyResponse = response.await.map_err(ExchangeError::Compat)?;
+    if let Some(own_keys) = response.own_keys {
         return Ok(ExchangeOutcome::ManualKeys(own_keys));
     }
-    if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
+    if let Some(theirs) = response
+        .gossip_keys
+        .as_deref()
+        .and_then(KeyDocument::decode)
+    {
         store
             .update_async(move |trust| adopt_newer_keys(trust, theirs))
             .await;
     }
     Ok(ExchangeOutcome::Synced(PeerKeyStatus {
-        survives_restart: answer.survives_restart,
-        absent: answer.absent,
+        survives_restart: response.survives_restart,
+        absent: response.absent,
         ..PeerKeyStatus::default()
     }))
 }
@@ -114,17 +119,17 @@ fn unsupported_error() -> ExchangeError {
 
 /// Starts responding to the key queries of other agents.
 pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
-    responder.add_handler(move |question| respond(&store, &question));
+    responder.add_handler(move |query| respond(&store, &query));
 }
 
 /// Like [`serve`], for an agent with operator-managed keys.
 pub fn serve_manual_keys(responder: &QueryResponder, gossip: Handle) {
-    responder.add_handler(move |question| respond_with_manual_keys(&gossip.keys(), &question));
+    responder.add_handler(move |query| respond_with_manual_keys(&gossip.keys(), &query));
 }
 
 /// Responds to a key query. Blocks.
-fn respond(store: &KeyStore, question: &KeyQuery) -> Option<KeyResponse> {
-    let theirs = KeyDocument::decode(&question.gossip_keys)?;
+fn respond(store: &KeyStore, query: &KeyQuery) -> Option<KeyResponse> {
+    let theirs = KeyDocument::decode(&query.gossip_keys)?;
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
     }
@@ -132,15 +137,15 @@ fn respond(store: &KeyStore, question: &KeyQuery) -> Option<KeyResponse> {
     // response as confirmation that this host has them.
     store.update(|trust| adopt_newer_keys(trust, theirs));
     Some(KeyResponse {
-        survives_restart: store.survives_restart(),
+        survives_restart: store.keys_survive_restart(),
         absent: tokio::runtime::Handle::current().block_on(store.absent_members()),
-        gossip_keys: Some(shareable_document(&store.trust())?),
+        gossip_keys: Some(shareable_document(&store.trust_state())?),
         own_keys: None,
     })
 }
 
-fn respond_with_manual_keys(keys: &KeysInUse, question: &KeyQuery) -> Option<KeyResponse> {
-    let theirs = KeyDocument::decode(&question.gossip_keys)?;
+fn respond_with_manual_keys(keys: &KeysInUse, query: &KeyQuery) -> Option<KeyResponse> {
+    let theirs = KeyDocument::decode(&query.gossip_keys)?;
     let own_keys = ManualKeyStatus::new(
         &theirs,
         &|key| keys.contains(key),

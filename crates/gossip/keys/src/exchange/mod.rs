@@ -101,13 +101,13 @@ impl ManualKeyStatus {
         document: &KeyDocument,
         has_key: &dyn Fn(&Key) -> bool,
         encrypts_with_key: bool,
-        switches: EncryptionFlags,
+        encryption: EncryptionFlags,
     ) -> Self {
         Self {
             has_next: document.next_key().is_none_or(has_key),
             encrypts_with_key,
-            verify_incoming: switches.incoming,
-            verify_outgoing: switches.outgoing,
+            verify_incoming: encryption.incoming,
+            verify_outgoing: encryption.outgoing,
         }
     }
 }
@@ -197,9 +197,9 @@ async fn exchange_keys_and_roster(
     share: Option<KeysAndRosterMessage>,
 ) -> Result<(TrustState, PeerKeyStatus), ExchangeError> {
     connection.send(&share).await?;
-    let answer: Result<ExchangeResponse, Rejection> = connection.receive().await?;
-    let answer = answer.map_err(ExchangeError::Refused)?;
-    Ok((answer.share.decode()?, answer.holding))
+    let response: Result<ExchangeResponse, Rejection> = connection.receive().await?;
+    let response = response.map_err(ExchangeError::Refused)?;
+    Ok((response.share.decode()?, response.holding))
 }
 
 impl KeyStore {
@@ -208,15 +208,15 @@ impl KeyStore {
         self: &Arc<Self>,
         address: SocketAddr,
         expected: ExpectedHost<'_>,
-        extent: SyncScope,
+        scope: SyncScope,
     ) -> Result<ExchangeOutcome, ExchangeError> {
         with_timeout(EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
-            let mut greeting = self.hello();
-            greeting
+            let mut hello = self.hello();
+            hello
                 .expulsions
-                .take_if(|_| extent == SyncScope::WithHostList);
-            connection.send(&greeting).await?;
+                .take_if(|_| scope == SyncScope::WithHostList);
+            connection.send(&hello).await?;
             let (theirs, peer) = connection.receive_hello().await?;
             if matches!(expected, ExpectedHost::Named(name) if name != peer.name) {
                 return Err(ExchangeError::OtherHost);
@@ -236,7 +236,7 @@ impl KeyStore {
         let untrusted = ExchangeError::Untrusted;
         // Authorise the peer before believing its rejection: an untrusted host must not convince
         // this one that it was expelled.
-        self.trust().authorize(&peer).map_err(untrusted)?;
+        self.trust_state().authorize(&peer).map_err(untrusted)?;
         // Record this host's expulsion as soon as one peer reports it. Peers that still accept this
         // host have just not heard of the expulsion yet.
         if let Some(Rejection::Expelled(command)) = theirs.refusal.clone() {
@@ -246,25 +246,25 @@ impl KeyStore {
             })
             .await;
         }
-        if let Some(refusal) = theirs.refusal {
-            return Err(ExchangeError::Refused(refusal));
+        if let Some(rejection) = theirs.refusal {
+            return Err(ExchangeError::Refused(rejection));
         }
         let greeted = peer.clone();
         let greet = move |trust: &mut TrustState| trust.enrol_if_trusted(&greeted, now());
         self.update_async(greet).await.map_err(untrusted)?;
-        if let Some(switches) = theirs.own_keys {
+        if let Some(encryption) = theirs.own_keys {
             return Ok(ExchangeOutcome::ManualKeys(compare_manual_keys(
                 &self.key_document(),
                 peer,
-                switches,
+                encryption,
             )));
         }
-        let share = KeysAndRosterMessage::for_peer(&self.trust(), &peer, theirs.expulsions)
+        let share = KeysAndRosterMessage::for_peer(&self.trust_state(), &peer, theirs.expulsions)
             .map_err(untrusted)?;
-        let (news, holding) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
-        let learn = move |trust: &mut TrustState| trust.merge_from_peer(&peer, news, now());
+        let (their_trust, status) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
+        let learn = move |trust: &mut TrustState| trust.merge_from_peer(&peer, their_trust, now());
         self.update_async(learn).await.map_err(untrusted)?;
-        Ok(ExchangeOutcome::Synced(holding))
+        Ok(ExchangeOutcome::Synced(status))
     }
 
     /// Redeems this host's invitation for the gossip keys. Fails unless the host at `address` is
@@ -279,25 +279,25 @@ impl KeyStore {
             if connection.peer != invited.inviter {
                 return Err(ExchangeError::OtherHost);
             }
-            let greeting = Hello {
+            let hello = Hello {
                 passes: Vec::new(),
                 expulsions: None,
                 invitation: Some(invited.secret.clone()),
                 ..self.hello()
             };
-            connection.send(&greeting).await?;
+            connection.send(&hello).await?;
             let (theirs, peer) = connection.receive_hello().await?;
-            if let Some(refusal) = theirs.refusal {
-                return Err(ExchangeError::Refused(refusal));
+            if let Some(rejection) = theirs.refusal {
+                return Err(ExchangeError::Refused(rejection));
             }
-            let (granted, holding) = exchange_keys_and_roster(&mut connection, None).await?;
+            let (granted, status) = exchange_keys_and_roster(&mut connection, None).await?;
             let is_new = self
                 .update_async(move |trust| trust.adopt_from_inviter(granted))
                 .await;
             if is_new && self.trial_join.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
             }
-            Ok(holding)
+            Ok(status)
         })
         .await
     }
@@ -318,7 +318,7 @@ impl KeyStore {
     }
 
     fn hello(&self) -> Hello {
-        let (trust, own) = (self.trust(), self.identity());
+        let (trust, own) = (self.trust_state(), self.identity());
         Hello {
             expulsions: Some(trust.roster.expulsions_digest()),
             is_detached: self.is_follower(),
@@ -335,36 +335,39 @@ impl KeyStore {
         peer: Peer,
     ) -> io::Result<()> {
         let received = self.enrol_client(&theirs, peer).await;
-        let mut greeting = self.hello();
-        greeting.refusal = received.clone().err();
-        connection.send(&greeting).await?;
+        let mut hello = self.hello();
+        hello.refusal = received.clone().err();
+        connection.send(&hello).await?;
         let peer = received.map_err(io::Error::other)?;
         if let Some(share) = connection.receive::<Option<KeysAndRosterMessage>>().await? {
-            let (news, peer) = (share.decode()?, peer.clone());
+            let (their_trust, peer) = (share.decode()?, peer.clone());
             // Ignore a rejection here: the check is repeated below, and its result is sent to the
             // client.
             let _ = self
-                .update_async(move |trust| trust.merge_from_peer(&peer, news, now()))
+                .update_async(move |trust| trust.merge_from_peer(&peer, their_trust, now()))
                 .await;
         }
         // Respond only after the merge: the agent that coordinates a change takes the response as
         // confirmation that this host has its keys.
         let store = self.clone();
-        let holding = PeerKeyStatus {
-            survives_restart: run_blocking_work(move || store.survives_restart()).await,
+        let status = PeerKeyStatus {
+            survives_restart: run_blocking_work(move || store.keys_survive_restart()).await,
             absent: self.absent_members().await,
             supplied: self.synced_followers(),
             cannot_connect: self
-                .connect_back(theirs.candidate)
+                .test_connection_to_candidate(theirs.candidate)
                 .await
                 .err()
                 .map(|error| error.to_string()),
         };
-        let trust = self.trust();
+        let trust = self.trust_state();
         let share = KeysAndRosterMessage::for_peer(&trust, &peer, theirs.expulsions);
         let is_supplied = theirs.is_detached && share.is_ok();
         connection
-            .send(&share.map(|share| ExchangeResponse { share, holding }))
+            .send(&share.map(|share| ExchangeResponse {
+                share,
+                holding: status,
+            }))
             .await?;
         if is_supplied {
             self.record_synced_follower(peer.name, &trust.document);
@@ -374,7 +377,7 @@ impl KeyStore {
 
     /// Connects back to a host that asks to join (the `candidate`), which cannot test by itself
     /// whether its address is reachable.
-    async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
+    async fn test_connection_to_candidate(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
             with_timeout(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
         }
@@ -385,29 +388,29 @@ impl KeyStore {
     /// invitation.
     async fn enrol_client(
         self: &Arc<Self>,
-        greeting: &Hello,
+        hello: &Hello,
         mut peer: Peer,
     ) -> Result<Peer, Rejection> {
         if self.own_expulsion().is_some() {
             return Err(Rejection::NotServing);
         }
-        if greeting.cluster != self.identity().cluster {
+        if hello.cluster != self.identity().cluster {
             return Err(Rejection::OtherCluster);
         }
-        if greeting.candidate.is_some() && self.is_switching_cluster.load(Ordering::SeqCst) {
+        if hello.candidate.is_some() && self.is_switching_cluster.load(Ordering::SeqCst) {
             return Err(Rejection::Moving);
         }
-        let namesake = self.gossip().and_then(|gossip| gossip.member(&peer.name));
-        let twin =
-            namesake.filter(|member| greeting.candidate.is_some_and(|own| own != member.addr));
-        let (own, invitation) = (self.identity().fingerprint, greeting.invitation.clone());
+        let same_name_member = self.gossip().and_then(|gossip| gossip.member(&peer.name));
+        let conflicting_member =
+            same_name_member.filter(|member| hello.candidate.is_some_and(|own| own != member.addr));
+        let (own, invitation) = (self.identity().fingerprint, hello.invitation.clone());
         self.update_async(move |trust| {
-            if let Some(twin) = twin {
+            if let Some(conflicting_member) = conflicting_member {
                 // Another member already has the client's name. Authorise the client before saying
                 // so, so that an untrusted host learns no member's address. Use a copy of the
                 // state, so that the rejected trial join does not use up its invitation.
                 enrol_peer(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
-                return Err(Rejection::NameTaken(twin.addr));
+                return Err(Rejection::NameTaken(conflicting_member.addr));
             }
             let enrolled = enrol_peer(trust, own, invitation.as_ref(), &mut peer);
             let (host, fingerprint) = (&peer.name, peer.fingerprint.to_short_hex());
@@ -441,7 +444,7 @@ fn enrol_peer(
 fn compare_manual_keys(
     document: &KeyDocument,
     mut peer: Peer,
-    switches: EncryptionFlags,
+    encryption: EncryptionFlags,
 ) -> ManualKeyStatus {
     let all = peer.clone();
     // Keep only the first pass, which is the proof for the peer's primary key.
@@ -451,7 +454,7 @@ fn compare_manual_keys(
         document,
         &|key| all.has_key(key),
         encrypts_with_key,
-        switches,
+        encryption,
     )
 }
 
@@ -487,7 +490,7 @@ impl KeyServer {
 
     async fn serve_connection(
         &self,
-        AppConnection { stream, turn }: AppConnection,
+        AppConnection { stream, permit }: AppConnection,
     ) -> io::Result<()> {
         let own = match self {
             Self::Store(store, _) => store.identity(),
@@ -501,16 +504,16 @@ impl KeyServer {
                 let incoming = IncomingGuest {
                     connection,
                     purpose,
-                    _turn: turn,
+                    _permit: permit,
                 };
                 let stopped = |_| io::ErrorKind::NotConnected.into();
                 guests_tx.send(incoming).await.map_err(stopped)
             }
             (Self::ManualKeys(_, gossip), _) => {
                 let keys = gossip.keys();
-                let mut greeting = own.hello(key_proofs(own.fingerprint, keys.iter()));
-                greeting.own_keys = Some(EncryptionFlags::from_keys(&keys));
-                connection.send(&greeting).await
+                let mut hello = own.hello(key_proofs(own.fingerprint, keys.iter()));
+                hello.own_keys = Some(EncryptionFlags::from_keys(&keys));
+                connection.send(&hello).await
             }
         }
     }

@@ -37,13 +37,13 @@ impl KeyRenewal for SeedKeyFetcher {
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome> {
         Box::pin(async move {
             let mut reasons = BTreeMap::new();
-            if !self.0.lacks_keys() {
+            if !self.0.has_unredeemed_invitation() {
                 match self.fetch_current_keys(&seeds).await {
                     RenewalOutcome::Unchanged(found) if !self.is_expelled() => reasons = found,
                     renewal => return renewal,
                 }
             }
-            let Some(invited) = self.0.invitation() else {
+            let Some(invited) = self.0.pending_invitation() else {
                 return RenewalOutcome::Unchanged(reasons);
             };
             match self.redeem_invitation(invited, &seeds).await {
@@ -86,7 +86,7 @@ impl SeedKeyFetcher {
         if !run_blocking_work(move || store.can_save()).await {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
             return Err(RedeemError::Unanswered(seed_error(
-                SeedErrorKind::NotStored,
+                SeedErrorKind::KeysNotStored,
                 reason,
             )));
         }
@@ -112,17 +112,17 @@ impl SeedKeyFetcher {
         // A seed that has merely changed its keys still proves that it knows this host's old key.
         // So if this host was a member before, a seed without that proof belongs to another
         // cluster.
-        let was_member = self.0.trust().roster.hosts.len() > 1;
+        let was_member = self.0.trust_state().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
-                ExchangeError::Refused(refusal @ Rejection::Expelled(_)) => {
-                    rejection_error(refusal)
+                ExchangeError::Refused(rejection @ Rejection::Expelled(_)) => {
+                    rejection_error(rejection)
                 }
                 ExchangeError::Untrusted(Rejection::Expelled(_)) => {
-                    seed_error(SeedErrorKind::Expelled, "that host was expelled")
+                    seed_error(SeedErrorKind::SeedExpelled, "that host was expelled")
                 }
                 ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => seed_error(
-                    SeedErrorKind::Stranger,
+                    SeedErrorKind::SeedInOtherCluster,
                     "that agent does not have this cluster's key",
                 ),
                 _ => return None,
@@ -146,8 +146,8 @@ pub(crate) async fn redeem_at_any_seed(
     while let Some((seed, outcome)) = attempts.next().await {
         match outcome {
             Ok(holding) => return Ok(holding),
-            Err(ExchangeError::Refused(refusal)) => {
-                return Err(RedeemError::Refused(rejection_error(refusal)));
+            Err(ExchangeError::Refused(rejection)) => {
+                return Err(RedeemError::Refused(rejection_error(rejection)));
             }
             Err(ExchangeError::OtherHost) => {}
             Err(error) => unanswered = Some(format!("{seed}: {error}")),
@@ -171,11 +171,11 @@ pub(crate) async fn redeem_at_any_seed(
 }
 
 /// Converts a seed's rejection of this host into a [`SeedError`].
-pub(crate) fn rejection_error(refusal: Rejection) -> SeedError {
-    let kind = match refusal {
-        Rejection::OtherCluster => SeedErrorKind::OtherSettings,
+pub(crate) fn rejection_error(rejection: Rejection) -> SeedError {
+    let kind = match rejection {
+        Rejection::OtherCluster => SeedErrorKind::SettingsMismatch,
         Rejection::NameTaken(_) => SeedErrorKind::NameTaken,
         _ => SeedErrorKind::Uninvited,
     };
-    seed_error(kind, refusal)
+    seed_error(kind, rejection)
 }

@@ -76,13 +76,13 @@ impl JoinCandidate {
         seeds: &[SocketAddr],
     ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
         let mut error = None;
-        if !self.store.lacks_keys() {
+        if !self.store.has_unredeemed_invitation() {
             match self.authenticate_to_any(seeds).await {
                 Ok(admission) => return Ok(admission),
                 Err(found) => error = found,
             }
         }
-        let Some(invited) = self.store.invitation() else {
+        let Some(invited) = self.store.pending_invitation() else {
             return Err(error);
         };
         match redeem_at_any_seed(&self.store, &invited, seeds).await {
@@ -126,11 +126,11 @@ impl JoinCandidate {
                 cannot_connect: holding.cannot_connect,
             }),
             Err(ExchangeError::Untrusted(Rejection::Expelled(_))) => Err(seed_error(
-                SeedErrorKind::Expelled,
+                SeedErrorKind::SeedExpelled,
                 "that host was expelled",
             )),
-            Err(ExchangeError::Refused(refusal) | ExchangeError::Untrusted(refusal)) => {
-                Err(rejection_error(refusal))
+            Err(ExchangeError::Refused(rejection) | ExchangeError::Untrusted(rejection)) => {
+                Err(rejection_error(rejection))
             }
             Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
                 Err(seed_error(SeedErrorKind::UNREACHABLE, error))
@@ -143,7 +143,7 @@ impl JoinCandidate {
 
     async fn ping(&self, address: SocketAddr) -> Result<TrialJoinSuccess, SeedError> {
         let document = self.store.key_document();
-        let key = document.verifies_outgoing().then(|| document.primary());
+        let key = document.encrypts_outgoing().then(|| document.primary());
         let (cluster, label) = &self.store.identity().cluster;
         let receiver = ProbeTarget {
             address,

@@ -67,7 +67,7 @@ async fn member(
     let ((tls_tx, _), (connections_tx, connections_rx)) = (mpsc::channel(1), mpsc::channel(64));
     let shared = SharedPort {
         inherited: None,
-        entrances: Some(AppChannels {
+        app_channels: Some(AppChannels {
             tls_tx,
             connections_tx,
         }),
@@ -120,7 +120,7 @@ impl Agent {
             .await
     }
 
-    async fn change(&self, wanted: KeyChange) -> Result<ChangeReport, ChangeError> {
+    async fn change(&self, wanted: KeyChange) -> Result<KeyChangeOutcome, ChangeError> {
         change_keys(&self.store, wanted, &BTreeSet::new()).await
     }
 
@@ -307,7 +307,7 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         (names(&["a", "b"]), names(&[]))
     );
     let document = a.store.key_document();
-    assert!(!document.is_changing() && *document.primary() != token(1).key);
+    assert!(!document.has_unfinished_change() && *document.primary() != token(1).key);
     assert_eq!(b.store.key_document(), document);
     a.until_members_are(2).await;
     b.until_members_are(2).await;

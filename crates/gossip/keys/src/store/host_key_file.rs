@@ -25,7 +25,7 @@ const HOST_KEY_STATE_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 4 << 10,
     kind: RetentionPolicy::Secret,
-    loss_effect: "the host has a new key pair",
+    consequence_if_lost: "the host has a new key pair",
 };
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl StoredKeyPair {
         Ok(Self { seed, line })
     }
 
-    fn seed(&self) -> io::Result<TunnelKey> {
+    fn decode_seed(&self) -> io::Result<TunnelKey> {
         let bytes = Zeroizing::new(
             BASE64
                 .decode(self.seed.as_bytes())
@@ -81,8 +81,11 @@ fn invalid_key_error() -> io::Error {
 
 fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
     let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid_key_error())?;
-    file.pair.seed()?;
-    file.pending.as_ref().map(StoredKeyPair::seed).transpose()?;
+    file.pair.decode_seed()?;
+    file.pending
+        .as_ref()
+        .map(StoredKeyPair::decode_seed)
+        .transpose()?;
     Ok(file)
 }
 
@@ -128,7 +131,7 @@ pub(crate) fn load_or_generate(
         // `StateDirectory` reports a failed write and retries it.
         directory.save(HOST_KEY_STATE_FILE, HOST_KEY_STATE_FILE.encode(&file));
     }
-    file.pending.as_ref().unwrap_or(&file.pair).seed()
+    file.pending.as_ref().unwrap_or(&file.pair).decode_seed()
 }
 
 #[cfg(test)]
@@ -168,7 +171,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(HOST_KEY_STATE_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(HOST_KEY_STATE_FILE, |directory| {
             HOST_KEY_STATE_FILE.encode(&directory.load(HOST_KEY_STATE_FILE, parse).unwrap())
         });
     }

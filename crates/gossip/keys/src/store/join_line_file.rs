@@ -17,7 +17,7 @@ const JOIN_LINE_STATE_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 64 << 10,
     kind: RetentionPolicy::Secret,
-    loss_effect: "the host is outside its cluster",
+    consequence_if_lost: "the host is outside its cluster",
 };
 
 #[derive(Serialize, Deserialize)]
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_are_read_and_written() {
-        sys::release_fixtures::assert_state_survives(JOIN_LINE_STATE_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(JOIN_LINE_STATE_FILE, |directory| {
             let directory = directory.path().unwrap();
             write(directory, &read(directory).unwrap().unwrap()).unwrap();
             fs::read(directory.join(JOIN_LINE_FILE_NAME)).unwrap()

@@ -34,7 +34,7 @@ use crate::{
     now,
     peer_connection::HostIdentity,
     random_key,
-    roster::{HostAction, Roster},
+    roster::{ActionRecord, Roster},
     token::{InvitationCredentials, JoinToken},
     trust::TrustState,
 };
@@ -55,7 +55,7 @@ pub struct KeyStore {
     /// The keys and roster last written to disk. Locked while the files are written.
     saved: Mutex<SavedKeysAndRoster>,
     /// Names of the members with which the last exchange of gossip keys failed.
-    missed: Mutex<BTreeSet<String>>,
+    failed_exchange_peers: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `missed`.
     pub(crate) missed_exchange: Notify,
     /// Names of the detached hosts (followers) that have fetched the keys, and the primary key at
@@ -153,7 +153,7 @@ impl KeyStore {
                 roster: start.stored_roster,
                 is_of_other_cluster: start.cluster == StoredKeysMatch::Other,
             }),
-            missed: Mutex::default(),
+            failed_exchange_peers: Mutex::default(),
             missed_exchange: Notify::new(),
             synced_followers: Mutex::default(),
             isolation_key: random_key()?,
@@ -165,11 +165,11 @@ impl KeyStore {
     }
 
     /// Returns the current keys and roster.
-    pub fn trust(&self) -> Arc<TrustState> {
+    pub fn trust_state(&self) -> Arc<TrustState> {
         self.trust_tx.borrow().clone()
     }
 
-    /// Returns a receiver for changes of [`Self::trust`].
+    /// Returns a receiver for changes of [`Self::trust_state`].
     pub fn subscribe(&self) -> watch::Receiver<Arc<TrustState>> {
         self.trust_tx.subscribe()
     }
@@ -181,7 +181,7 @@ impl KeyStore {
 
     /// Returns the keys for gossip and tunnels.
     pub fn effective_gossip_keys(&self) -> KeyDocument {
-        self.effective_gossip_keys_of(&self.trust())
+        self.effective_gossip_keys_of(&self.trust_state())
     }
 
     /// Returns the keys that gossip should use. If this host was expelled, it gets a key that no
@@ -196,7 +196,7 @@ impl KeyStore {
 
     /// Connects the store to gossip once that has started, so that key changes are applied to it.
     pub fn attach_gossip(&self, gossip: Handle) {
-        self.ban_expelled(&gossip, &self.trust().roster);
+        self.ban_expelled(&gossip, &self.trust_state().roster);
         // Cannot fail: gossip starts only once.
         let _ = self.gossip.set(gossip);
     }
@@ -207,8 +207,8 @@ impl KeyStore {
     }
 
     /// Returns an audit record with this host's name and fingerprint and the current time.
-    pub(crate) fn new_host_action(&self) -> HostAction {
-        HostAction {
+    pub(crate) fn new_host_action(&self) -> ActionRecord {
+        ActionRecord {
             at: now(),
             host: self.own.name.clone(),
             fingerprint: self.own.fingerprint,
@@ -221,8 +221,11 @@ impl KeyStore {
 
     /// Returns the invitation in the join token, unless this host has already redeemed it or its
     /// inviter was expelled.
-    pub(crate) fn invitation(&self) -> Option<InvitationCredentials> {
-        let (roster, invited) = (&self.trust().roster, self.token.invitation_credentials()?);
+    pub(crate) fn pending_invitation(&self) -> Option<InvitationCredentials> {
+        let (roster, invited) = (
+            &self.trust_state().roster,
+            self.token.invitation_credentials()?,
+        );
         let known = roster.invitations.get(&fingerprint_of(&invited.secret.0));
         let mut admitted = known
             .into_iter()
@@ -233,8 +236,8 @@ impl KeyStore {
 
     /// Whether this host has yet to redeem its invitation. Until then, gossip uses the invitation
     /// as a placeholder key.
-    pub(crate) fn lacks_keys(&self) -> bool {
-        self.token.is_invitation && *self.trust().document.primary() == self.token.key
+    pub(crate) fn has_unredeemed_invitation(&self) -> bool {
+        self.token.is_invitation && *self.trust_state().document.primary() == self.token.key
     }
 
     /// Checks that this host may act for its cluster.
@@ -242,7 +245,7 @@ impl KeyStore {
     /// # Errors
     /// If this host has not been admitted yet, or knows that it was expelled.
     pub fn require_membership(&self) -> Result<(), NotMemberError> {
-        if self.lacks_keys() {
+        if self.has_unredeemed_invitation() {
             return Err(NotMemberError::NotAdmitted);
         }
         match self.own_expulsion() {
@@ -252,8 +255,8 @@ impl KeyStore {
     }
 
     /// Returns who expelled this host and when, if this host knows that it was expelled.
-    pub(crate) fn own_expulsion(&self) -> Option<HostAction> {
-        let trust = self.trust();
+    pub(crate) fn own_expulsion(&self) -> Option<ActionRecord> {
+        let trust = self.trust_state();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
     }
@@ -284,7 +287,7 @@ impl KeyStore {
 
     /// Returns the other members, without expelled ones that gossip is about to remove.
     pub(crate) fn peers(&self) -> Vec<Member> {
-        let expelled = self.trust().roster.expelled_fingerprints();
+        let expelled = self.trust_state().roster.expelled_fingerprints();
         let mut members = self.gossip().map(Handle::members).unwrap_or_default();
         members.retain(|member| {
             let fingerprint = member_meta::host_key(&member.meta);
@@ -323,7 +326,7 @@ impl KeyStore {
             .await
             .into_iter()
             .map(|lost| lost.name);
-        let trust = self.trust();
+        let trust = self.trust_state();
         names
             .filter(|name| !trust.roster.is_expelled_name(name))
             .collect()
@@ -351,8 +354,8 @@ impl KeyStore {
     }
 
     /// Records whether an exchange of gossip keys with the named member succeeded.
-    pub(crate) fn record_exchange(&self, name: &str, has_succeeded: bool) {
-        let mut missed = lock(&self.missed);
+    pub(crate) fn record_key_exchange(&self, name: &str, has_succeeded: bool) {
+        let mut missed = lock(&self.failed_exchange_peers);
         if has_succeeded {
             missed.remove(name);
             return;
@@ -365,15 +368,15 @@ impl KeyStore {
 
     /// Returns the names of those `members` with which the last key exchange failed. Also forgets
     /// the failures of hosts that are not in `members`.
-    pub(crate) fn members_with_missed_exchanges(&self, members: &[Member]) -> BTreeSet<String> {
-        let mut missed = lock(&self.missed);
+    pub(crate) fn members_with_failed_exchanges(&self, members: &[Member]) -> BTreeSet<String> {
+        let mut missed = lock(&self.failed_exchange_peers);
         missed.retain(|name| members.iter().any(|member| member.name == *name));
         missed.clone()
     }
 
     /// Whether this agent would still have the current keys after a restart. Blocks, because it
     /// waits for a running save and retries a failed one.
-    pub(crate) fn survives_restart(&self) -> bool {
+    pub(crate) fn keys_survive_restart(&self) -> bool {
         let document = self.key_document();
         let is_saved = self.save(Roster::eq_ignoring_hosts);
         // Unsaved keys also survive if they match the join token, because an agent without a key
@@ -383,7 +386,7 @@ impl KeyStore {
 
     /// Whether the state directory is writable. Blocks.
     pub(crate) fn can_save(&self) -> bool {
-        self.directory.can_save()
+        self.directory.flush_and_check_writable()
     }
 
     /// Saves the keys and the roster, including its host list, if they have changed. Blocks.
@@ -400,11 +403,11 @@ impl KeyStore {
             // repaired since startup. A failure is ignored here: CLI commands report it.
             command_proof::create_proof_directory(path);
         }
-        if self.lacks_keys() {
+        if self.has_unredeemed_invitation() {
             return false;
         }
         // Read while holding the `saved` lock, so that a slow save cannot overwrite newer content.
-        let trust = self.trust();
+        let trust = self.trust_state();
         if saved.is_of_other_cluster {
             if !self.has_joined_new_cluster(&trust) {
                 return false;
@@ -438,7 +441,7 @@ impl KeyStore {
     /// affects the roster's host list is not saved. Blocks.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut TrustState) -> T) -> T {
         let changing = lock(&self.changing);
-        let before = self.trust();
+        let before = self.trust_state();
         let mut after = TrustState::clone(&before);
         let result = change(&mut after);
         if after != *before {
@@ -482,11 +485,11 @@ impl KeyStore {
         if document == self.effective_gossip_keys_of(before) {
             return;
         }
-        let (incoming, outgoing) = (document.verifies_incoming(), document.verifies_outgoing());
+        let (incoming, outgoing) = (document.rejects_plaintext(), document.encrypts_outgoing());
         if let Err(error) = gossip.replace_encryption(document.keyring(), incoming, outgoing) {
             return warn!(%error, "gossip keys cannot be changed");
         }
-        let protection = match document.protection {
+        let protection = match document.encryption_mode {
             EncryptionMode::Open => "gossip is in plain text",
             EncryptionMode::Mixed => "gossip is encrypted, and plain text is accepted",
             EncryptionMode::Private => "gossip is encrypted",
@@ -498,7 +501,7 @@ impl KeyStore {
     fn ban_expelled(&self, gossip: &Handle, roster: &Roster) {
         let mut expelled = roster.expelled_fingerprints();
         expelled.remove(&self.own.fingerprint);
-        let marks = expelled.into_iter().map(member_meta::host_key_field);
+        let marks = expelled.into_iter().map(member_meta::encode_host_key_field);
         // The gossip task drops the ban if its queue is full. That is tolerable: the expelled host
         // is still declared dead once the cluster has retired the old gossip key.
         gossip.ban(marks.map(Into::into).collect());
@@ -512,7 +515,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         key_document::tests::token,
-        store::state_files::{read_stored_keys, store_new_cluster},
+        store::state_files::{read_stored_keys, store_new_cluster_keys},
     };
 
     const FILE: &str = KEYS_FILE;
@@ -557,10 +560,10 @@ pub(crate) mod tests {
         assert_eq!(*store.key_document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
         store.update(|trust| {
-            trust.document = trust.document.with_protection(EncryptionMode::Private);
+            trust.document = trust.document.with_encryption_mode(EncryptionMode::Private);
         });
         assert_eq!(text("gossip-keys.json.replaced"), before);
-        store_new_cluster(directory.path(), KeyDocument::from_token(&token(3))).unwrap();
+        store_new_cluster_keys(directory.path(), KeyDocument::from_token(&token(3))).unwrap();
         assert_ne!(text("gossip-keys.json.replaced"), before);
     }
 

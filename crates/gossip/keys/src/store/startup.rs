@@ -46,10 +46,10 @@ pub fn load_identity(
     directory: &StateDirectory,
     host: HostSettings<'_>,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    load_identity_for(directory, host, JoinLineIds::default())
+    load_identity_for_join_lines(directory, host, JoinLineIds::default())
 }
 
-fn load_identity_for(
+fn load_identity_for_join_lines(
     directory: &StateDirectory,
     host: HostSettings<'_>,
     lines: JoinLineIds,
@@ -105,7 +105,7 @@ impl StartupKeys {
             stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
             new: (!is_known).then(|| id(&token.key)),
         };
-        let (own, seed) = load_identity_for(directory, host, lines)?;
+        let (own, seed) = load_identity_for_join_lines(directory, host, lines)?;
         // Provisioning scripts may invite an existing member again, and that invitation may expire
         // before the member restarts. Such a member keeps its stored keys.
         let is_invited_again = (token.invitation_credentials().zip(roster.as_ref())).is_some_and(

@@ -23,7 +23,7 @@ pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
     // Enough for sixteen valid keys and sixteen retired ones.
     bytes_max: 64 << 10,
     kind: RetentionPolicy::Secret,
-    loss_effect: "the agent uses the key in its join line",
+    consequence_if_lost: "the agent uses the key in its join line",
 };
 /// The file with the roster. It is separate from the key file, so that a downgraded agent leaves it
 /// alone.
@@ -32,7 +32,7 @@ const ROSTER_STATE_FILE: StateFile = StateFile {
     version: 1,
     bytes_max: 32 << 20,
     kind: RetentionPolicy::Secret,
-    loss_effect: "the agent learns of invitations and expulsions only from other hosts",
+    consequence_if_lost: "the agent learns of invitations and expulsions only from other hosts",
 };
 /// Suffix of the backup that is made when another cluster's keys replace the key file.
 pub(crate) const REPLACED_FILE_SUFFIX: &str = "replaced";
@@ -55,7 +55,7 @@ pub fn read_stored_keys(directory: &Path) -> io::Result<Option<StoredKeys>> {
 ///
 /// # Errors
 /// If the files cannot be written.
-pub fn store_new_cluster(directory: &Path, document: KeyDocument) -> io::Result<()> {
+pub fn store_new_cluster_keys(directory: &Path, document: KeyDocument) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let token = None;
     let content = StoredKeys { document, token }.encode();
@@ -86,7 +86,7 @@ pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, Ne
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
         // Reuse a key that the `join-token` command has created: other hosts may already have a
         // join line with it.
-        if token.is_none() && document.protection == EncryptionMode::Private {
+        if token.is_none() && document.encryption_mode == EncryptionMode::Private {
             return Ok(document.primary().clone());
         }
         let roster = load_roster(directory).unwrap_or_default();
@@ -100,7 +100,7 @@ pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, Ne
     let path = directory
         .path()
         .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-    store_new_cluster(path, KeyDocument::new(key.clone(), false))?;
+    store_new_cluster_keys(path, KeyDocument::new(key.clone(), false))?;
     Ok(key)
 }
 
@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(KEYS_STATE_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(KEYS_STATE_FILE, |directory| {
             load_keys(directory).unwrap().encode().as_bytes().into()
         });
-        sys::release_fixtures::assert_state_survives(ROSTER_STATE_FILE, |directory| {
+        sys::release_fixtures::assert_state_round_trips(ROSTER_STATE_FILE, |directory| {
             let roster = load_roster(directory).unwrap();
             ROSTER_STATE_FILE.encode(&RosterFile { roster })
         });

@@ -51,8 +51,8 @@ impl Host {
         }
     }
 
-    fn act(&self) -> HostAction {
-        HostAction {
+    fn act(&self) -> ActionRecord {
+        ActionRecord {
             at: NOW,
             host: self.fingerprint.to_short_hex(),
             fingerprint: self.fingerprint,
@@ -276,7 +276,7 @@ fn expulsion_makes_room_when_gossip_accepts_no_more_keys() {
     a.expel(100, x.fingerprint);
     a.complete(&key(16));
     assert_eq!(Vec::from_iter(a.trust.document.keys()), [&key(16)]);
-    assert_eq!(a.trust.document.protection, EncryptionMode::Private);
+    assert_eq!(a.trust.document.encryption_mode, EncryptionMode::Private);
 }
 
 /// An event in a scenario. Its numbers select hosts. Any subset of the exchanges can happen, so
@@ -428,7 +428,7 @@ impl Scenario {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(8, 64)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::quick_or_full_suite(8, 64)))]
 
     #[test]
     fn expelled_machine_never_gets_a_later_key_and_no_other_host_is_lost(

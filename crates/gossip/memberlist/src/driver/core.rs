@@ -30,7 +30,7 @@ const DATAGRAMS_PER_ITERATION: usize = 256;
 
 /// Maximum number of datagrams read before due timers fire. Large enough to drain a full socket
 /// buffer.
-const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
+const DATAGRAMS_BEFORE_TIMERS_MAX: usize = 8192;
 
 /// Maximum number of commands that the application and the stream tasks may queue for the core
 /// task.
@@ -176,7 +176,7 @@ impl CoreTask {
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 // Drain the socket first, so that timers do not suspect members whose replies have
                 // already arrived.
-                self.read_datagrams(DATAGRAMS_BEFORE_TIMERS);
+                self.read_datagrams(DATAGRAMS_BEFORE_TIMERS_MAX);
                 self.handle_queued_commands(&mut commands_rx);
                 let (rounds, now) = (self.node.counters().gossip_rounds, Instant::now());
                 self.node.handle_timeout(now);

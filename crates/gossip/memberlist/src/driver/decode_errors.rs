@@ -14,7 +14,7 @@ use crate::wire::error::EncryptionProblem;
 const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered (error kind, address) pairs. Beyond it, errors for new pairs are
 /// not logged until old pairs expire.
-const ERRORS_REMEMBERED_MAX: usize = 1024;
+const ERROR_HISTORY_ENTRIES_MAX: usize = 1024;
 
 /// Error kind for input that none of the local keys decrypts.
 const ERROR_KIND_ENCRYPTION: &str = "encryption";
@@ -29,16 +29,16 @@ struct ErrorHistory {
 
 impl ErrorHistory {
     /// Records an error. Returns whether it is new and should be logged.
-    fn is_new(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
+    fn record_and_check_new(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
         let lasts = |at: &Instant| now.duration_since(*at) < LOG_SUPPRESSION_PERIOD;
         if let Some(latest) = self.latest.get_mut(&(kind, peer)) {
             let lasted = lasts(latest);
             *latest = now;
             return !lasted;
         }
-        if self.latest.len() >= ERRORS_REMEMBERED_MAX {
+        if self.latest.len() >= ERROR_HISTORY_ENTRIES_MAX {
             self.latest.retain(|_, at| lasts(at));
-            if self.latest.len() >= ERRORS_REMEMBERED_MAX {
+            if self.latest.len() >= ERROR_HISTORY_ENTRIES_MAX {
                 return false;
             }
         }
@@ -59,7 +59,7 @@ impl ErrorLog {
     pub(super) fn record(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
         let history = self.history.lock();
         let mut history = history.unwrap_or_else(PoisonError::into_inner);
-        let is_new = history.is_new(kind, peer.ip(), Instant::now());
+        let is_new = history.record_and_check_new(kind, peer.ip(), Instant::now());
         drop(history);
         if !is_new {
             return;
@@ -113,7 +113,7 @@ mod tests {
         let begin = Instant::now();
         let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let mut is_new = |kind, peer, minutes: u64| {
-            history.is_new(kind, peer, begin + Duration::from_secs(60 * minutes))
+            history.record_and_check_new(kind, peer, begin + Duration::from_secs(60 * minutes))
         };
         assert!(is_new(ERROR_KIND_ENCRYPTION, one, 0) && is_new("msgpack", one, 0));
         assert!(is_new(ERROR_KIND_ENCRYPTION, other, 1));
@@ -131,10 +131,10 @@ mod tests {
         let mut history = ErrorHistory::default();
         let begin = Instant::now();
         for peer in 0..5000_u32 {
-            history.is_new("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
+            history.record_and_check_new("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
         }
-        assert_eq!(history.latest.len(), ERRORS_REMEMBERED_MAX);
+        assert_eq!(history.latest.len(), ERROR_HISTORY_ENTRIES_MAX);
         let later = begin + LOG_SUPPRESSION_PERIOD;
-        assert!(history.is_new("msgpack", IpAddr::from([1, 1, 1, 1]), later));
+        assert!(history.record_and_check_new("msgpack", IpAddr::from([1, 1, 1, 1]), later));
     }
 }

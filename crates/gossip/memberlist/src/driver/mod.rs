@@ -45,7 +45,8 @@ use crate::wire::{Keyring, KeyringError};
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
 pub use self::streams::{
-    APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit, JoinError, JoinErrorKind,
+    APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit, JoinError,
+    JoinErrorKind,
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
@@ -67,8 +68,8 @@ pub trait Delegate: Send + Sync + 'static {
 
     /// Returns the reply to `theirs`, the state received from a member. That state is merged only
     /// afterwards. The default returns the complete state.
-    fn reply(&self, theirs: &Bytes, join: bool) -> Bytes {
-        let _ = theirs;
+    fn reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
+        let _ = peer_state;
         self.local_state(join)
     }
 
@@ -77,31 +78,31 @@ pub trait Delegate: Send + Sync + 'static {
     ///
     /// The message must include `members`, the digest of the local member table. The application
     /// compares the digests and calls [`Handle::exchange_tables`] if they differ.
-    fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
-        let _ = (peer, members);
+    fn initial_state_without_table(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
+        let _ = (peer, table_digest);
         None
     }
 
     /// Returns the reply if `theirs` is a query sent with [`Handle::query_encrypted`], and `None`
     /// otherwise. The query arrived encrypted, and the reply is encrypted with the same key. The
     /// default returns `None`.
-    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
-        let _ = theirs;
+    fn reply_to_encrypted_query(&self, peer_state: &Bytes) -> Option<Bytes> {
+        let _ = peer_state;
         None
     }
 
     /// Returns the reply to `theirs`, a state that arrived without the sender's member table.
     /// `members` is the digest of the local member table. `None`, the default, replies with the
     /// local table anyway.
-    fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
-        let _ = (theirs, members);
+    fn reply_without_table(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
+        let _ = (peer_state, table_digest);
         None
     }
 
     /// Whether `theirs` is a query that this node responds to even while detached. Called on the
     /// async runtime, so it must not block.
-    fn responds_when_detached(&self, theirs: &Bytes) -> bool {
-        let _ = theirs;
+    fn responds_when_detached(&self, peer_state: &Bytes) -> bool {
+        let _ = peer_state;
         false
     }
 
@@ -109,8 +110,11 @@ pub trait Delegate: Send + Sync + 'static {
     /// await before replying. The future's output tells whether to reply at all. The application
     /// must limit the number and duration of these waits. Called on the async runtime, so it must
     /// not block.
-    fn long_poll(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
-        let _ = theirs;
+    fn long_poll(
+        &self,
+        peer_state: &Bytes,
+    ) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
+        let _ = peer_state;
         None
     }
 }
@@ -189,7 +193,7 @@ pub struct SharedPort {
     /// `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
     /// Channels that receive non-gossip connections; `None` if the port is only for gossip.
-    pub entrances: Option<AppChannels>,
+    pub app_channels: Option<AppChannels>,
 }
 
 /// Like [`start`], but shares the TCP port with the application. Also returns a duplicate of the
@@ -242,7 +246,7 @@ pub async fn start_on_shared_port(
     tasks.spawn(streams::accept(
         streams.clone(),
         tcp,
-        shared.entrances,
+        shared.app_channels,
         tasks.clone(),
         cancel.clone(),
     ));
@@ -291,8 +295,8 @@ impl Handle {
 
     /// Replaces the ban list, see [`Node::ban`]. Never waits: returns `false` if the command queue
     /// is full.
-    pub fn ban(&self, marks: Vec<Bytes>) -> bool {
-        let ban = move |core: &mut CoreTask, now| core.node.ban(now, marks);
+    pub fn ban(&self, meta_patterns: Vec<Bytes>) -> bool {
+        let ban = move |core: &mut CoreTask, now| core.node.ban(now, meta_patterns);
         self.inner.core.try_send(ban)
     }
 
@@ -380,7 +384,7 @@ impl Handle {
     }
 
     /// Joins the node at this address in the background, without remembering it as a seed.
-    pub fn join_once(&self, node: SocketAddr) {
+    pub fn join_without_adding_seed(&self, node: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::join(node)]);
     }
 
@@ -399,8 +403,8 @@ impl Handle {
     ///
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.
-    pub async fn query(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
-        let reply = self.inner.streams.query(to, question, false).await;
+    pub async fn query(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, JoinError> {
+        let reply = self.inner.streams.query(to, query, false).await;
         reply.map_err(|error| (&error).into())
     }
 
@@ -409,12 +413,8 @@ impl Handle {
     ///
     /// # Errors
     /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
-    pub async fn query_encrypted(
-        &self,
-        to: SocketAddr,
-        question: Bytes,
-    ) -> Result<Bytes, JoinError> {
-        let reply = self.inner.streams.query(to, question, true).await;
+    pub async fn query_encrypted(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, JoinError> {
+        let reply = self.inner.streams.query(to, query, true).await;
         reply.map_err(|error| (&error).into())
     }
 

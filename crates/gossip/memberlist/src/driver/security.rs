@@ -73,12 +73,12 @@ impl SharedEnvelope {
     pub(super) fn replace_keys(
         &self,
         new: Keyring,
-        switches: Option<(bool, bool)>,
+        verify_flags: Option<(bool, bool)>,
     ) -> Result<(), KeyringError> {
         let mut envelope = self.lock();
         let keyring = envelope.keyring.as_mut();
         *keyring.ok_or(KeyringError::NotEncrypted)? = Arc::new(new);
-        if let Some((verify_incoming, verify_outgoing)) = switches {
+        if let Some((verify_incoming, verify_outgoing)) = verify_flags {
             envelope.verify_incoming = verify_incoming;
             envelope.verify_outgoing = verify_outgoing;
         }

@@ -39,7 +39,7 @@ use crate::wire::{Envelope, SealError, StreamEncryption, StreamSide, encode_stre
 pub(super) use self::error::StreamError;
 pub use self::error::{JoinError, JoinErrorKind};
 pub(super) use self::limits::accept;
-pub use self::limits::{APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit};
+pub use self::limits::{APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit};
 
 /// Maximum number of concurrent state exchanges initiated by peers.
 const INBOUND_EXCHANGES_MAX: usize = 32;

@@ -33,7 +33,7 @@ use crate::wire::message::{
 const FOREIGN_NODE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between state exchanges with members that do not know this node. The limit
 /// matters behind NAT, where no member recognises this node's source address.
-const SELF_INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const INTRODUCTION_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The peer of a state exchange belongs to another cluster. Its state must not be merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -110,8 +110,8 @@ impl Node {
         table: &PushPull,
         clusters: &[ClusterId],
     ) -> Result<(), OtherClusterError> {
-        match (self.cluster(), clusters.first()) {
-            (None, Some(theirs)) => self.set_cluster(*theirs),
+        match (self.cluster_id(), clusters.first()) {
+            (None, Some(theirs)) => self.adopt_cluster_id(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
                 self.add_foreign_nodes(now, live_rows(table).map(address_of));
                 // Do not reply to a peer that does not support cluster identities, because it would
@@ -198,14 +198,14 @@ impl Node {
         else {
             return true;
         };
-        if self.cluster() == Some(cluster) {
+        if self.cluster_id() == Some(cluster) {
             self.identity.outsiders.remove(&address);
             return true;
         }
         let existing = self.table.find(&alive.node);
         let existing = existing
             .filter(|entry| entry.addr() == address && entry.incarnation < alive.incarnation);
-        if self.cluster().is_some() {
+        if self.cluster_id().is_some() {
             if existing.is_some() {
                 self.evict(now, &alive.node, address);
             }
@@ -216,7 +216,7 @@ impl Node {
         let before = existing.and_then(|entry| self.decode_membership(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
-            self.set_cluster(cluster);
+            self.adopt_cluster_id(cluster);
         }
         self.postpone_cluster_id_creation(now);
         has_stayed
@@ -224,8 +224,8 @@ impl Node {
 
     /// Removes the members whose metadata contains one of the byte strings in `marks`, and rejects
     /// them from now on. Replaces the previous ban list.
-    pub fn ban(&mut self, now: Instant, marks: Vec<Bytes>) {
-        self.identity.banned = marks;
+    pub fn ban(&mut self, now: Instant, meta_patterns: Vec<Bytes>) {
+        self.identity.banned = meta_patterns;
         let banned = self
             .table
             .iter()
@@ -264,8 +264,8 @@ impl Node {
         addresses: impl IntoIterator<Item = SocketAddr>,
     ) {
         let outsiders = &mut self.identity.outsiders;
-        let room = self.config.members_max.saturating_sub(outsiders.len());
-        let addresses = addresses.into_iter().take(room);
+        let capacity = self.config.members_max.saturating_sub(outsiders.len());
+        let addresses = addresses.into_iter().take(capacity);
         outsiders.extend(addresses.map(|address| (address, now + FOREIGN_NODE_TTL)));
     }
 
@@ -289,8 +289,10 @@ impl Node {
         match message {
             // Reply with a wrong sequence number, so that the foreign node's probe of this node
             // fails.
-            Message::Ping(ping) if ping.node == us => self.send_identity(from, !ping.seq_no),
-            Message::Suspect(suspect) if suspect.node == us && self.cluster().is_some() => {
+            Message::Ping(ping) if ping.node == us => {
+                self.send_ack_with_cluster_id(from, !ping.seq_no);
+            }
+            Message::Suspect(suspect) if suspect.node == us && self.cluster_id().is_some() => {
                 let leave = Message::Dead(FailureReport::leave(us, suspect.incarnation));
                 self.send(from, &[self.encode(&leave)], false);
             }
@@ -299,8 +301,8 @@ impl Node {
     }
 
     /// Sends an ack whose payload is this node's cluster identity, without piggybacked broadcasts.
-    pub(super) fn send_identity(&mut self, to: SocketAddr, seq_no: u32) {
-        let cluster = self.cluster().map_or(0, |cluster| cluster.0.get());
+    pub(super) fn send_ack_with_cluster_id(&mut self, to: SocketAddr, seq_no: u32) {
+        let cluster = self.cluster_id().map_or(0, |cluster| cluster.0.get());
         let payload = cluster.to_be_bytes().to_vec().into();
         self.send(
             to,
@@ -319,7 +321,7 @@ impl Node {
             .cluster
             .is_some_and(|ours| ours.0.get() == u64::from_be_bytes(theirs));
         let last = &mut self.identity.last_introduction;
-        if !is_ours && last.is_none_or(|at| now >= at + SELF_INTRODUCTION_INTERVAL_MIN) {
+        if !is_ours && last.is_none_or(|at| now >= at + INTRODUCTION_EXCHANGE_INTERVAL_MIN) {
             *last = Some(now);
             let join = self.rejoin.seeds.contains_key(&to);
             self.requests.push_back(StreamRequest::PushPull {

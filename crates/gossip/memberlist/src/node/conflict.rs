@@ -28,13 +28,13 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState, Ping, RawIp
 /// Minimum interval between conflict events for one name.
 const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of conflicts examined at once. Further ones wait for their next alive message.
-const CONFLICTS_MAX: usize = 16;
+const ADDRESS_CONFLICTS_MAX: usize = 16;
 /// Number of pings sent to each address. At one-third packet loss, all eight go unacknowledged in
 /// one of 200 conflicts.
-const PINGS_PER_ADDR: u32 = 8;
+const PINGS_PER_DISPUTED_ADDR: u32 = 8;
 /// Maximum number of members that are told of an address change directly. The others learn of it by
 /// gossip.
-const MOVE_TARGETS_MAX: usize = 1024;
+const ADDRESS_CHANGE_RECIPIENTS_MAX: usize = 1024;
 
 /// An address conflict under examination.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Node {
         let limits = self.rate_limits.get(&alive.node);
         let reported = limits.and_then(|limits| limits.last_conflict_event);
         if reported.is_some_and(|at| now - at < CONFLICT_EVENT_INTERVAL_MIN)
-            || self.address_conflicts.len() >= CONFLICTS_MAX
+            || self.address_conflicts.len() >= ADDRESS_CONFLICTS_MAX
         {
             return;
         }
@@ -138,11 +138,11 @@ impl Node {
 
     /// Pings the disputed addresses again, or resolves the conflict after the last ping.
     pub(super) fn probe_disputed_addrs(&mut self, now: Instant, name: &str) {
-        let pause = self.conflict_timeout() / PINGS_PER_ADDR;
+        let ping_interval = self.conflict_timeout() / PINGS_PER_DISPUTED_ADDR;
         let Some(conflict) = self.address_conflicts.get_mut(name) else {
             return;
         };
-        if conflict.pings == PINGS_PER_ADDR {
+        if conflict.pings == PINGS_PER_DISPUTED_ADDR {
             return self.resolve_conflict(now, name);
         }
         conflict.pings += 1;
@@ -153,15 +153,15 @@ impl Node {
             .map(|disputed| (disputed.addr, disputed.seq_no))
             .collect();
         self.timers
-            .arm(Timer::AddressConflict(name.to_owned()), now + pause);
+            .arm(Timer::AddressConflict(name.to_owned()), now + ping_interval);
         for (to, seq_no) in silent {
             let ping = Ping::new(seq_no, name.to_owned());
-            if pings == PINGS_PER_ADDR / 2 && self.config.tcp_pings {
+            if pings == PINGS_PER_DISPUTED_ADDR / 2 && self.config.tcp_pings {
                 // Also ping by TCP, in case a firewall drops only UDP.
                 self.requests.push_back(StreamRequest::Ping {
                     to,
                     ping: ping.clone(),
-                    deadline: now + pause * (PINGS_PER_ADDR - pings),
+                    deadline: now + ping_interval * (PINGS_PER_DISPUTED_ADDR - pings),
                 });
             }
             let is_suspect =
@@ -219,8 +219,8 @@ impl Node {
         }
         match conflict.new {
             _ if conflict.old.is_answered => self.report_conflict(now, &conflict.claim),
-            None => self.announce_own_move(conflict.claim.incarnation),
-            Some(new) if new.is_answered => self.apply_move(now, conflict.claim),
+            None => self.announce_own_address_change(conflict.claim.incarnation),
+            Some(new) if new.is_answered => self.apply_address_change(now, conflict.claim),
             Some(_) => {}
         }
     }
@@ -239,7 +239,7 @@ impl Node {
     }
 
     /// Changes another node's address in the table to the one in `claim`, and announces the move.
-    fn apply_move(&mut self, now: Instant, claim: Alive) {
+    fn apply_address_change(&mut self, now: Instant, claim: Alive) {
         let name = claim.node.clone();
         let Some(entry) = self.table.find_mut(&name) else {
             return;
@@ -256,7 +256,7 @@ impl Node {
         }
         self.handle_alive(now, claim);
         self.counters.moves += 1;
-        self.announce_move(&name, incarnation);
+        self.announce_address_change(&name, incarnation);
     }
 
     /// Changes the address that peers reach us at, and announces the move.
@@ -275,12 +275,12 @@ impl Node {
             };
             entry.update(&moved);
         }
-        self.announce_own_move(self.incarnation);
+        self.announce_own_address_change(self.incarnation);
     }
 
     /// Announces this node's address change: a leave message for the old address, which was used up
     /// to `incarnation`, then an alive message for the current one.
-    fn announce_own_move(&mut self, incarnation: u32) {
+    fn announce_own_address_change(&mut self, incarnation: u32) {
         // Stay below the maximum incarnation, because a leave message at the maximum could never be
         // refuted.
         let left_at = self.incarnation.max(incarnation).min(u32::MAX - 1);
@@ -294,19 +294,19 @@ impl Node {
             self.events.push_back(Event::Updated(member));
         }
         if !self.is_detached {
-            self.announce_move(&name, left_at);
+            self.announce_address_change(&name, left_at);
         }
     }
 
     /// Sends a leave message of incarnation `left_at` and the current announcement of a node, in
     /// one datagram, to every live member.
-    fn announce_move(&mut self, name: &str, left_at: u32) {
+    fn announce_address_change(&mut self, name: &str, left_at: u32) {
         let Some(entry) = self.table.find(name) else {
             return;
         };
         let alive = self.encode(&Message::Alive(entry.to_alive_message()));
         let leave_message = self.encode(&Message::Dead(FailureReport::leave(name, left_at)));
-        for target in self.sample_live_members(MOVE_TARGETS_MAX) {
+        for target in self.sample_live_members(ADDRESS_CHANGE_RECIPIENTS_MAX) {
             self.send(
                 target.to,
                 &[leave_message.clone(), alive.clone()],

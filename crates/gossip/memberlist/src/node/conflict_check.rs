@@ -28,10 +28,10 @@ use crate::wire::message::{FailureReport, NodeState};
 
 /// Maximum number of randomly chosen members contacted per merged table. The others appear in the
 /// next table if they are still disputed.
-const CHECKS_PER_TABLE_MAX: usize = 16;
+const ROWS_VERIFIED_PER_MERGE_MAX: usize = 16;
 
 /// Maximum number of accused members whose response is pending.
-const PENDING_CHECKS_MAX: usize = 64;
+const PENDING_REFUTATIONS_MAX: usize = 64;
 
 /// Number of long-dead members that must return with a newer incarnation within
 /// [`MASS_REJOIN_WINDOW`] to indicate a healed partition. Other long-dead members are then accepted
@@ -86,7 +86,7 @@ impl ConflictChecks {
     }
 
     fn has_capacity(&self) -> bool {
-        self.pending.len() < PENDING_CHECKS_MAX
+        self.pending.len() < PENDING_REFUTATIONS_MAX
     }
 
     fn is_mass_rejoin(&self, now: Instant) -> bool {
@@ -123,7 +123,7 @@ impl Node {
         let row = ConflictingRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;
         conflict_checks.rows_seen += 1;
-        if conflict_checks.sampled.len() < CHECKS_PER_TABLE_MAX {
+        if conflict_checks.sampled.len() < ROWS_VERIFIED_PER_MERGE_MAX {
             conflict_checks.sampled.push(row);
             return;
         }
@@ -152,7 +152,7 @@ impl Node {
                         declared_by: None,
                         until: now + self.config.probe_interval,
                     };
-                    self.start_check(name, check);
+                    self.request_refutation(name, check);
                 }
             }
         }
@@ -172,7 +172,7 @@ impl Node {
                     declared_by: Some(dead.from),
                     until,
                 };
-                self.start_check(dead.node, check);
+                self.request_refutation(dead.node, check);
             }
             _ => self.handle_dead(now, dead, ReportSource::Peer),
         }
@@ -196,7 +196,7 @@ impl Node {
     }
 
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
-    fn start_check(&mut self, name: String, check: PendingRefutation) {
+    fn request_refutation(&mut self, name: String, check: PendingRefutation) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|_| self.conflict_checks.has_capacity()) else {
             return;
@@ -230,15 +230,15 @@ impl Node {
                 self.counters.accused_answered += 1;
                 continue;
             }
-            let accusation = |from| FailureReport {
+            let report_from = |from| FailureReport {
                 incarnation,
                 node,
                 from,
             };
             let source = ReportSource::Peer;
             match check.declared_by {
-                Some(accuser) => self.handle_dead(now, accusation(accuser), source),
-                None => self.handle_suspect(now, accusation(self.config.name.clone()), source),
+                Some(accuser) => self.handle_dead(now, report_from(accuser), source),
+                None => self.handle_suspect(now, report_from(self.config.name.clone()), source),
             }
         }
         if let Some(next) = next {

@@ -11,7 +11,7 @@ impl Node {
     /// queued copy. This applies only while the queue holds more than one gossip round can send. Go
     /// memberlist does not do this, so in large clusters many simultaneous joins fill all its
     /// queues for minutes.
-    pub(super) fn count_duplicate(&mut self, message: &MessageRef<'_>) {
+    pub(super) fn count_duplicate_as_transmit(&mut self, message: &MessageRef<'_>) {
         let round = self.config.gossip_messages * self.packet_budget;
         if self.membership.bytes() <= round {
             return;
@@ -29,7 +29,7 @@ impl Node {
         });
         if same {
             let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
-            self.membership.count_received(name, limit);
+            self.membership.count_duplicate_as_transmit(name, limit);
         }
     }
 
@@ -48,23 +48,23 @@ impl Node {
                             && entry.addr() == socket_addr(alive.addr, port)
                     })
             }
-            MessageRef::Suspect(accusation) => self.is_duplicate_report(accusation, true),
-            MessageRef::Dead(accusation) => self.is_duplicate_report(accusation, false),
+            MessageRef::Suspect(report) => self.is_duplicate_report(report, true),
+            MessageRef::Dead(report) => self.is_duplicate_report(report, false),
             _ => false,
         }
     }
 
-    fn is_duplicate_report(&self, accusation: &FailureReport<&str>, merely_suspect: bool) -> bool {
+    fn is_duplicate_report(&self, report: &FailureReport<&str>, merely_suspect: bool) -> bool {
         // A report about this node may need a refutation, and irrefutable reports must be counted.
-        if accusation.node == self.config.name || accusation.incarnation == u32::MAX {
+        if report.node == self.config.name || report.incarnation == u32::MAX {
             return false;
         }
-        self.table.find(accusation.node).is_none_or(|entry| {
+        self.table.find(report.node).is_none_or(|entry| {
             let is_old_suspicion = || match &entry.suspicion {
-                Some(suspicion) => !suspicion.is_new_accuser(accusation.from),
+                Some(suspicion) => !suspicion.is_new_accuser(report.from),
                 None => entry.state != NodeState::Alive,
             };
-            accusation.incarnation < entry.incarnation
+            report.incarnation < entry.incarnation
                 || !entry.is_live()
                 || merely_suspect && is_old_suspicion()
         })

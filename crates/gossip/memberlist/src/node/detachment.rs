@@ -117,8 +117,11 @@ impl Node {
             if entry.name == self.config.name && entry.addr() == own_address {
                 listed_at = Some(entry.incarnation);
             }
-            let has_room = self.table.len() < self.config.members_max;
-            if !has_room || self.table.find(&entry.name).is_some() || self.is_banned(&entry.meta) {
+            let has_capacity = self.table.len() < self.config.members_max;
+            if !has_capacity
+                || self.table.find(&entry.name).is_some()
+                || self.is_banned(&entry.meta)
+            {
                 continue;
             }
             match old.find(&entry.name).filter(|known| known.is_live()) {
@@ -166,10 +169,10 @@ impl Node {
     /// Sends this node's leave message, with a higher incarnation than `listed`. An alive message
     /// precedes it in the datagram, because a member that has declared this node dead would ignore
     /// the leave and keep retrying the node for days.
-    fn send_detach_leave(&mut self, listed: u32) {
+    fn send_detach_leave(&mut self, listed_incarnation: u32) {
         // Stay below the maximum incarnation, because a leave message at the maximum could never be
         // refuted.
-        self.incarnation = self.incarnation.max(listed).min(u32::MAX - 2) + 1;
+        self.incarnation = self.incarnation.max(listed_incarnation).min(u32::MAX - 2) + 1;
         let Some(own) = self.table.find_mut(&self.config.name) else {
             return;
         };

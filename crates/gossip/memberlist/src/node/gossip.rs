@@ -1,7 +1,7 @@
 //! Gossip rounds, piggybacked broadcasts and immediate broadcasts. Based on `gossip` in `state.go`
 //! and `sendMsg` in `net.go` of the memberlist fork.
 //!
-//! An application broadcast is sent in two ways. [`Node::send_eager`] sends it at once to a few
+//! An application broadcast is sent in two ways. [`Node::send_eager_broadcasts`] sends it at once to a few
 //! members. [`Node::gossip`] then repeats it in each gossip round. A round sends only the message's
 //! ID to members that support lazy push. It sends the full content if any of its receivers does
 //! not.
@@ -30,7 +30,7 @@ pub(super) const EAGER_BROADCASTS_MAX: usize = 1024;
 
 /// Traffic counts as low while less than 1/n of the gossip interval's byte budget is used.
 /// Immediate broadcasts then go to twice as many members.
-const LOW_TRAFFIC_DIVISOR: usize = 64;
+const LOW_TRAFFIC_BUDGET_DIVISOR: usize = 64;
 
 /// A broadcast to send before the next gossip round.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Node {
         // Use the short form only if no earlier full message with this key is still queued. A
         // receiver that has missed that message could not apply the short form.
         let (payload, lazy_push_only) = match &priority.brief {
-            Some(brief) if !self.user.is_for_all_members(&key) => (brief.clone(), true),
+            Some(brief) if !self.user.has_full_form_queued(&key) => (brief.clone(), true),
             _ => (payload, false),
         };
         let datagram_bytes =
@@ -91,7 +91,7 @@ impl Node {
         } else {
             self.eager.push_back(eager);
         }
-        self.truncate_eager();
+        self.truncate_eager_queue();
         self.user
             .push_round_robin(key, encoded, message_id, lazy_push_only, priority);
         self.wake_gossip();
@@ -119,7 +119,7 @@ impl Node {
     }
 
     /// Drops eager broadcasts beyond the limit. They are still sent with the next gossip round.
-    pub(super) fn truncate_eager(&mut self) {
+    pub(super) fn truncate_eager_queue(&mut self) {
         self.eager.truncate(EAGER_BROADCASTS_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
     }
@@ -174,7 +174,7 @@ impl Node {
         }
         self.advertise_ids(&targets);
         // Requeue only at the end, so that the round sends no broadcast twice.
-        self.put_broadcasts_back();
+        self.requeue_sent_broadcasts();
         true
     }
 
@@ -195,7 +195,7 @@ impl Node {
     /// Sends the broadcasts that should not wait for the next gossip round, as far as this
     /// interval's byte budget allows. They stay in the transmit queues, so that gossip rounds
     /// repeat them for reliability.
-    pub(super) fn send_eager(&mut self) {
+    pub(super) fn send_eager_broadcasts(&mut self) {
         if self.eager.is_empty() {
             return;
         }
@@ -205,11 +205,11 @@ impl Node {
         // The loop below always empties `eager`, so no urgent broadcast remains.
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
-            let size = self.pack_eager(&first);
+            let size = self.pack_eager_broadcasts(&first);
             // If every member relays to three others, one member in twenty receives nothing before
             // the next round; with six, only one in four hundred. So use the larger fanout while
             // traffic is low.
-            let is_low_traffic = self.eager_bytes_spent < budget / LOW_TRAFFIC_DIVISOR;
+            let is_low_traffic = self.eager_bytes_spent < budget / LOW_TRAFFIC_BUDGET_DIVISOR;
             let fanout = self.config.gossip_nodes * if is_low_traffic { 2 } else { 1 };
             let fitting = sample
                 .iter()
@@ -230,7 +230,7 @@ impl Node {
 
     /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
     /// have the same receivers. Returns the size of the datagram in bytes.
-    fn pack_eager(&mut self, first: &EagerBroadcast) -> usize {
+    fn pack_eager_broadcasts(&mut self, first: &EagerBroadcast) -> usize {
         let mut size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + first.encoded.len();
         self.packet.push(&first.encoded);
         while let Some(next) = self.eager.front() {
@@ -283,7 +283,7 @@ impl Node {
     }
 
     /// Requeues the taken broadcasts, counting one transmit for each.
-    fn put_broadcasts_back(&mut self) {
+    fn requeue_sent_broadcasts(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.put_back(limit);
         // Use the lower limit only if all members support lazy push. A member without it is only
@@ -309,7 +309,7 @@ impl Node {
         } else {
             self.add_broadcasts(free);
         }
-        self.put_broadcasts_back();
+        self.requeue_sent_broadcasts();
         // Go never adds a checksum here, even if the receiver supports it.
         self.send_packet(to, false);
     }
@@ -317,11 +317,11 @@ impl Node {
 
 /// Whether a member may be chosen as a gossip target. A dead member remains eligible for the
 /// duration `keep`.
-fn receives_gossip(entry: &MemberEntry, now: Instant, keep: Duration) -> bool {
+fn receives_gossip(entry: &MemberEntry, now: Instant, gossip_to_the_dead: Duration) -> bool {
     match entry.state {
         NodeState::Alive | NodeState::Suspect => true,
         // The member may actually be alive, and must learn that it is considered dead.
-        NodeState::Dead => now.saturating_duration_since(entry.state_change) <= keep,
+        NodeState::Dead => now.saturating_duration_since(entry.state_change) <= gossip_to_the_dead,
         NodeState::Left => false,
     }
 }

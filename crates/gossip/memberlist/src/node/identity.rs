@@ -51,7 +51,7 @@ pub(super) struct ClusterIdentityState {
 
 impl Node {
     /// Identity of the cluster, once it is known.
-    pub fn cluster(&self) -> Option<ClusterId> {
+    pub fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.own?.cluster
     }
 
@@ -62,7 +62,7 @@ impl Node {
     pub(super) fn init_cluster_identity(&mut self, now: Instant) {
         self.identity.own = self.decode_membership(&self.config.meta);
         self.identity.forming_until = self
-            .cluster()
+            .cluster_id()
             .is_none()
             .then(|| now + CLUSTER_FORMATION_TIMEOUT);
         self.postpone_cluster_id_creation(now);
@@ -100,13 +100,13 @@ impl Node {
         };
         if is_complete && !self.table.iter().any(precedes) && has_majority() {
             let cluster = ClusterId(self.rng.random());
-            self.set_cluster(cluster);
+            self.adopt_cluster_id(cluster);
         }
         self.postpone_cluster_id_creation(now);
     }
 
     /// Adopts the identity `cluster` and announces it.
-    pub(super) fn set_cluster(&mut self, cluster: ClusterId) {
+    pub(super) fn adopt_cluster_id(&mut self, cluster: ClusterId) {
         let (Some(codec), Some(own)) = (self.config.membership, &mut self.identity.own) else {
             return;
         };
@@ -154,7 +154,7 @@ impl Node {
         self.rate_limits.clear();
         self.rejoin.forget_cluster();
         self.drop_broadcasts();
-        self.set_cluster(cluster);
+        self.adopt_cluster_id(cluster);
         self.timers
             .arm(Timer::JoinSeeds, now + CLUSTER_SWITCH_DELAY);
     }

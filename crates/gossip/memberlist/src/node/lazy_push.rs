@@ -57,7 +57,7 @@ const SEEN_MESSAGE_TTL_MIN: Duration = Duration::from_secs(5);
 const SEEN_MESSAGES_MAX: usize = 16_384;
 
 /// Number of recent *IHAVE* receivers that are allowed to request messages.
-const REQUESTERS_MAX: usize = 32;
+const RECENT_IHAVE_RECIPIENTS_MAX: usize = 32;
 
 /// Limit on requested messages that are outstanding. Others are requested when their IDs are
 /// received again.
@@ -216,11 +216,11 @@ impl Node {
             }
         }
         if lazy_push.requested.len() + missing.len() > PENDING_REQUESTS_MAX {
-            let room = PENDING_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
+            let capacity = PENDING_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
             let is_requested = |message_id: &u32| lazy_push.requested.contains_key(message_id);
             let (mut repeated, mut new): (Vec<u32>, Vec<u32>) =
                 missing.into_iter().partition(is_requested);
-            new.truncate(room);
+            new.truncate(capacity);
             repeated.extend(new);
             missing = repeated;
         }
@@ -357,7 +357,7 @@ impl Node {
             .lazy_push
             .advertised_to
             .len()
-            .saturating_sub(REQUESTERS_MAX);
+            .saturating_sub(RECENT_IHAVE_RECIPIENTS_MAX);
         self.lazy_push.advertised_to.drain(..excess);
         let mut lists = ids.chunks(self.ids_per_datagram_max());
         for _ in 0..self.config.gossip_messages {
@@ -383,12 +383,12 @@ impl Node {
 
     /// Number of IDs that fit into one datagram.
     fn ids_per_datagram_max(&self) -> usize {
-        let room = self.packet_budget
+        let free_bytes = self.packet_budget
             - COMPOUND_HEADER_BYTES
             - PART_OVERHEAD_BYTES
             - USER_TYPE_BYTES
             - LAZY_PUSH_HEADER_BYTES;
-        room / MESSAGE_ID_BYTES
+        free_bytes / MESSAGE_ID_BYTES
     }
 
     fn encode_ids(&self, kind: u8, ids: &[u32]) -> Vec<u8> {

@@ -28,8 +28,8 @@ const PROBERS_PER_SUSPECT: f64 = 10.0;
 /// Allows an early death only while at most one in this many members is unresponsive; a single
 /// unresponsive member always qualifies. If more are unresponsive at once, the network has probably
 /// failed and the hosts will be back.
-const MEMBERS_PER_EARLY_DEATH: usize = 10;
-/// How long after its death a member still counts as unresponsive for `MEMBERS_PER_EARLY_DEATH`.
+const UNRESPONSIVE_SHARE_DIVISOR: usize = 10;
+/// How long after its death a member still counts as unresponsive for `UNRESPONSIVE_SHARE_DIVISOR`.
 const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. By default, gossip sends this many in
@@ -227,7 +227,7 @@ impl Node {
     /// incarnation. The node has restarted and may not know that it is suspected. Once told, it can
     /// refute.
     pub(super) fn resend_suspect(&mut self, now: Instant, name: &str) {
-        let pause = self.config.gossip_interval * 5;
+        let reply_interval = self.config.gossip_interval * 5;
         let Some(entry) = self.table.find(name) else {
             return;
         };
@@ -236,7 +236,7 @@ impl Node {
         }
         let limits = self.rate_limits.entry(name.to_owned()).or_default();
         let last_reply = &mut limits.last_reply;
-        if last_reply.is_some_and(|at| now - at < pause) {
+        if last_reply.is_some_and(|at| now - at < reply_interval) {
             return;
         }
         *last_reply = Some(now);
@@ -264,14 +264,14 @@ impl Node {
         if accused != self.config.name || accuser == accused || self.leaving {
             return;
         }
-        let pause = self.config.gossip_interval * 5;
+        let reply_interval = self.config.gossip_interval * 5;
         let to = self.table.find(accuser).map(MemberEntry::addr);
         let Some(entry) = self.table.find(accused) else {
             return;
         };
         let limits = self.rate_limits.entry(accused.to_owned()).or_default();
         let last_reply = &mut limits.last_reply;
-        if last_reply.is_some_and(|at| now - at < pause) {
+        if last_reply.is_some_and(|at| now - at < reply_interval) {
             return;
         }
         *last_reply = Some(now);
@@ -295,7 +295,7 @@ impl Node {
         suspect: FailureReport,
         source: ReportSource,
     ) {
-        if self.reject_irrefutable(suspect.incarnation, &suspect.node, source) {
+        if self.reject_irrefutable_report(suspect.incarnation, &suspect.node, source) {
             return;
         }
         let members = self.table.len();
@@ -364,7 +364,7 @@ impl Node {
     }
 
     /// Whether few enough members are unresponsive at once to declare one of them dead early.
-    fn are_few_unresponsive(&self, now: Instant) -> bool {
+    fn is_early_death_allowed(&self, now: Instant) -> bool {
         let lately = |entry: &MemberEntry| {
             now.saturating_duration_since(entry.state_change) < RECENT_DEATH_WINDOW
         };
@@ -373,7 +373,7 @@ impl Node {
             NodeState::Dead => lately(entry),
             NodeState::Alive | NodeState::Left => false,
         });
-        silent.count() <= (self.table.len() / MEMBERS_PER_EARLY_DEATH).max(1)
+        silent.count() <= (self.table.len() / UNRESPONSIVE_SHARE_DIVISOR).max(1)
     }
 
     pub(super) fn cancel_suspicion(&mut self, name: &str) {
@@ -383,7 +383,7 @@ impl Node {
 
     /// Handles a `dead` message: a declared death, or the leave message of a node.
     pub(super) fn handle_dead(&mut self, now: Instant, dead: FailureReport, source: ReportSource) {
-        if self.reject_irrefutable(dead.incarnation, &dead.node, source) {
+        if self.reject_irrefutable_report(dead.incarnation, &dead.node, source) {
             return;
         }
         let Some(entry) = self.table.find_mut(&dead.node) else {
@@ -436,7 +436,12 @@ impl Node {
     /// Returns `true`, and counts the rejection, if a peer accuses another node at the maximum
     /// incarnation, which that node could never refute. Such a report from a local probe is not
     /// rejected: it is applied, but not gossiped.
-    fn reject_irrefutable(&mut self, incarnation: u32, name: &str, source: ReportSource) -> bool {
+    fn reject_irrefutable_report(
+        &mut self,
+        incarnation: u32,
+        name: &str,
+        source: ReportSource,
+    ) -> bool {
         let refused =
             incarnation == u32::MAX && name != self.config.name && source == ReportSource::Peer;
         self.counters.irrefutable_refused += u64::from(refused);
@@ -445,7 +450,7 @@ impl Node {
 
     /// Handles the expiry of a suspicion.
     pub(super) fn suspicion_expired(&mut self, now: Instant, name: &str) {
-        let are_few = self.are_few_unresponsive(now);
+        let are_few = self.is_early_death_allowed(now);
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
@@ -475,13 +480,13 @@ impl Node {
     }
 
     /// Refutes a suspect or dead message by announcing a higher incarnation.
-    fn refute(&mut self, accused: u32) {
-        if accused.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
+    fn refute(&mut self, accused_incarnation: u32) {
+        if accused_incarnation.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
             self.counters.far_accusations += 1;
         }
         // Saturate, because peers would ignore all alive messages after the incarnation wrapped
         // around.
-        self.incarnation = self.incarnation.max(accused).saturating_add(1);
+        self.incarnation = self.incarnation.max(accused_incarnation).saturating_add(1);
         self.counters.refutations += 1;
         self.awareness.apply_delta(1);
         self.members_version += 1;
@@ -502,8 +507,8 @@ impl Node {
 
     /// Queues a message about a node. It replaces an older one about the same node.
     fn announce(&mut self, name: &str, message: Message, urgency: Urgency) {
-        if let Message::Suspect(accusation) | Message::Dead(accusation) = &message
-            && accusation.incarnation == u32::MAX
+        if let Message::Suspect(report) | Message::Dead(report) = &message
+            && report.incarnation == u32::MAX
         {
             return;
         }
@@ -517,7 +522,7 @@ impl Node {
                 lazy_push_only: false,
             });
             self.eager_urgent += 1;
-            self.truncate_eager();
+            self.truncate_eager_queue();
         }
         self.membership.push(name.to_owned(), encoded);
         if self.membership.len() > MEMBERSHIP_QUEUE_MAX {

@@ -428,7 +428,7 @@ impl Node {
 
     fn handle_message(&mut self, now: Instant, from: SocketAddr, message: MessageRef<'_>) {
         if self.is_duplicate(&message) {
-            self.count_duplicate(&message);
+            self.count_duplicate_as_transmit(&message);
             return;
         }
         match message {
@@ -602,7 +602,7 @@ impl Node {
     /// arrive together before polling, so that their broadcasts share datagrams.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         if self.transmits.is_empty() && !self.is_detached {
-            self.send_eager();
+            self.send_eager_broadcasts();
         }
         self.transmits.pop_front()
     }

@@ -82,11 +82,11 @@ impl Node {
             && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
         if is_heartbeat {
             self.record_ack(now, &name);
-            let patience = self
+            let timeout = self
                 .config
                 .probe_interval
                 .mul_f64(HEARTBEAT_TIMEOUT_INTERVALS);
-            self.timers.arm(Timer::NeighbourProbe, now + patience);
+            self.timers.arm(Timer::NeighbourProbe, now + timeout);
         }
         is_heartbeat
     }

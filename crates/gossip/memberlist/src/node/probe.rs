@@ -27,12 +27,12 @@ const NACK_PROTOCOL_VERSION_MIN: u8 = 4;
 /// Share of the probe timeout after which a relay sends a nack for a silent target. Below 1 so that
 /// the nack arrives before the prober's deadline.
 const NACK_TIMEOUT_FRACTION: f64 = 0.8;
-/// Maximum number of pings per probe round; `DIRECT_PINGS` of them are sent before the indirect
+/// Maximum number of pings per probe round; `PINGS_BEFORE_INDIRECT_PROBE` of them are sent before the indirect
 /// probes. Go sends one, so at one-third packet loss every second round needs indirect probes, and
 /// one in 25 creates a suspect that is gossiped to all members. With ten pings, only one round in a
 /// thousand gets no ack. A member that responds at once receives one ping.
 const PINGS_PER_PROBE_MAX: u32 = 10;
-const DIRECT_PINGS: u32 = 5;
+const PINGS_BEFORE_INDIRECT_PROBE: u32 = 5;
 /// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more are
 /// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
 /// table full of forged members can trigger.
@@ -152,12 +152,12 @@ impl Node {
         self.timers.arm(Timer::ProbeDeadline, deadline);
         // If the member is only reachable by TCP, do not wait for a direct ack.
         let is_udp_closed = self.is_tcp_only(&target);
-        let patience = if is_udp_closed {
+        let direct_ack_timeout = if is_udp_closed {
             Duration::ZERO
         } else {
             self.config.probe_timeout
         };
-        let timeout = now + patience;
+        let timeout = now + direct_ack_timeout;
         if timeout < deadline {
             self.timers.arm(Timer::ProbeTimeout, timeout);
         }
@@ -205,7 +205,7 @@ impl Node {
     }
 
     fn arm_ping_retry(&mut self, now: Instant) {
-        let at = now + self.config.probe_timeout / DIRECT_PINGS;
+        let at = now + self.config.probe_timeout / PINGS_BEFORE_INDIRECT_PROBE;
         self.timers.arm(Timer::PingRetry, at);
     }
 
@@ -374,16 +374,16 @@ impl Node {
     /// next regular probe reaches it. With reminders, an outage shorter than the suspicion timeout
     /// causes no false death, and after a slightly longer one the member is back at once.
     fn schedule_suspect_reminder(&mut self, now: Instant, name: String) {
-        let has_room = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
+        let has_capacity = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|entry| has_room && may_refute(entry, now)) else {
+        let Some(entry) = entry.filter(|entry| has_capacity && may_refute(entry, now)) else {
             return;
         };
-        let pause = match tcp_retry_seq_no(entry, now) {
+        let delay = match tcp_retry_seq_no(entry, now) {
             Some(_) => self.config.probe_interval / TCP_RETRIES_PER_INTERVAL,
             None => self.config.probe_interval,
         };
-        self.timers.arm(Timer::Reminder(name), now + pause);
+        self.timers.arm(Timer::Reminder(name), now + delay);
     }
 
     pub(super) fn send_suspect_reminder(&mut self, now: Instant, name: String) {
@@ -443,8 +443,8 @@ impl Node {
 
     /// Starts the next probe round. Regular and extra rounds alternate while both are overdue, for
     /// example when all other members are gone.
-    fn resume_probing(&mut self, now: Instant, out_of_turn: bool) {
-        if out_of_turn && std::mem::take(&mut self.probe_tick_pending) {
+    fn resume_probing(&mut self, now: Instant, after_extra_probe: bool) {
+        if after_extra_probe && std::mem::take(&mut self.probe_tick_pending) {
             self.probe_tick(now);
         }
         while self.probe.is_none()
@@ -528,7 +528,7 @@ impl Node {
         self.counters.pings_answered += 1;
         let to = self.reply_address(from, ping.source.as_ref());
         if self.identity.own.is_some() && !self.table.knows_addr(to) {
-            self.send_identity(to, ping.seq_no);
+            self.send_ack_with_cluster_id(to, ping.seq_no);
         } else {
             self.acknowledge(to, ping.seq_no);
         }

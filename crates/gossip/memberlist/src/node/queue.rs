@@ -111,7 +111,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         };
         let counts = self.sources.entry(source.clone()).or_default();
         let count = &mut counts[usize::from(!priority.urgent)];
-        let turn = *count;
+        let slot = *count;
         *count += 1;
         let entry = QueuedBroadcast {
             key,
@@ -120,7 +120,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             message_id,
             lazy_push_only,
         };
-        self.insert(entry, (0, turn, !priority.urgent));
+        self.insert(entry, (0, slot, !priority.urgent));
     }
 
     fn insert(&mut self, entry: QueuedBroadcast<K>, class: PriorityClass) {
@@ -141,10 +141,14 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Decrements a source's entry count after one of its entries was removed.
-    fn decrement_source_count(&mut self, entry: &QueuedBroadcast<K>, (_, _, late): PriorityClass) {
+    fn decrement_source_count(
+        &mut self,
+        entry: &QueuedBroadcast<K>,
+        (_, _, is_non_urgent): PriorityClass,
+    ) {
         let Some(source) = &entry.source else { return };
         if let Some(counts) = self.sources.get_mut(source) {
-            let count = &mut counts[usize::from(late)];
+            let count = &mut counts[usize::from(is_non_urgent)];
             *count = count.saturating_sub(1);
             if *counts == [0, 0] {
                 self.sources.remove(source);
@@ -158,7 +162,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Whether a message with this key is queued in its full form, which all members understand, as
     /// opposed to the short form for members with lazy push.
-    pub(super) fn is_for_all_members(&self, key: &K) -> bool {
+    pub(super) fn has_full_form_queued(&self, key: &K) -> bool {
         let entry = self.ranks.get(key).and_then(|rank| self.entries.get(rank));
         entry.is_some_and(|entry| !entry.lazy_push_only)
     }
@@ -174,9 +178,9 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Drops the matching entry with the most transmits; among equals the shortest, then the
     /// oldest.
-    pub(super) fn drop_most_transmitted(&mut self, such: impl Fn(&K) -> bool) {
+    pub(super) fn drop_most_transmitted(&mut self, matches_key: impl Fn(&K) -> bool) {
         let mut keys = self.entries.values().rev().map(|entry| &entry.key);
-        if let Some(key) = keys.find(|key| such(key)).cloned() {
+        if let Some(key) = keys.find(|key| matches_key(key)).cloned() {
             self.remove(&key);
         }
     }
@@ -246,10 +250,10 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             .into_iter()
             .filter_map(|rank| {
                 let entry = self.entries.remove(&rank)?;
-                let ((_, turn, late), length, id) = rank;
+                let ((_, slot, is_non_urgent), length, id) = rank;
                 let bytes = entry.bytes.clone();
                 self.bytes -= bytes.len();
-                self.requeue(((0, turn, late), length, id), entry, u32::MAX);
+                self.requeue(((0, slot, is_non_urgent), length, id), entry, u32::MAX);
                 Some(bytes)
             })
             .collect()
@@ -257,7 +261,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Increments the transmit count of a queued entry, because another member has sent the same
     /// message to this node.
-    pub(super) fn count_received<Q: Ord + ?Sized>(&mut self, key: &Q, limit: u32)
+    pub(super) fn count_duplicate_as_transmit<Q: Ord + ?Sized>(&mut self, key: &Q, limit: u32)
     where
         K: Borrow<Q>,
     {
@@ -267,9 +271,13 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         let Some(entry) = self.entries.remove(&rank) else {
             return;
         };
-        let ((transmits, turn, late), length, id) = rank;
+        let ((transmits, slot, is_non_urgent), length, id) = rank;
         self.bytes -= entry.bytes.len();
-        self.requeue(((transmits + 1, turn, late), length, id), entry, limit);
+        self.requeue(
+            ((transmits + 1, slot, is_non_urgent), length, id),
+            entry,
+            limit,
+        );
     }
 
     /// Puts an entry back with its new transmit count, or removes it at the limit.
@@ -289,8 +297,12 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     /// Counts a transmit for each taken entry and puts it back, unless it has reached its `limit`.
     pub(super) fn put_back(&mut self, limit: u32) {
         for ((class, length, id), entry) in std::mem::take(&mut self.taken) {
-            let (transmits, turn, late) = class;
-            self.requeue(((transmits + 1, turn, late), length, id), entry, limit);
+            let (transmits, slot, is_non_urgent) = class;
+            self.requeue(
+                ((transmits + 1, slot, is_non_urgent), length, id),
+                entry,
+                limit,
+            );
         }
     }
 }
@@ -372,8 +384,8 @@ mod tests {
         assert_eq!(order(&mut queue), ["c!", "a!", "b1", "a1", "a2", "a3"]);
         queue.put_back(9);
         // A new entry that has not been sent precedes all that have been.
-        let late = Bytes::from_static(b"a4");
-        queue.push_round_robin("a4", late, 0, false, &priority("a", false));
+        let is_non_urgent = Bytes::from_static(b"a4");
+        queue.push_round_robin("a4", is_non_urgent, 0, false, &priority("a", false));
         assert_eq!(order(&mut queue)[..2], ["a4", "c!"]);
         queue.put_back(2);
         assert_eq!(queue.sources.len(), 1, "only the entry sent once remains");
@@ -384,13 +396,13 @@ mod tests {
     #[test]
     fn messages_received_from_others_count_as_transmits() {
         let mut queue = queue(&[("a", "1"), ("b", "2")]);
-        queue.count_received("a", 3);
+        queue.count_duplicate_as_transmit("a", 3);
         assert_eq!(take(&mut queue, 100, 3), ["2", "1"]);
-        queue.count_received("a", 3);
+        queue.count_duplicate_as_transmit("a", 3);
         assert_eq!(take(&mut queue, 100, 3), ["2"]);
         assert_eq!((queue.len(), queue.bytes()), (1, 1));
-        queue.count_received("c", 3);
-        queue.count_received("b", 3);
+        queue.count_duplicate_as_transmit("c", 3);
+        queue.count_duplicate_as_transmit("b", 3);
         assert_eq!((queue.len(), queue.bytes(), queue.ranks.len()), (0, 0, 0));
     }
 

@@ -5,8 +5,8 @@
 //! within [`FAILED_MEMBER_TTL`], even if reaped. Members that left gracefully are remembered, but
 //! not retried.
 //!
-//! In each interval, about [`CONTACTS_PER_CANDIDATE`] members contact each candidate, whatever the
-//! cluster size. No member contacts more than [`CONTACTS_PER_MEMBER_MAX`] candidates. The interval
+//! In each interval, about [`REJOIN_ATTEMPTS_PER_CANDIDATE`] members contact each candidate, whatever the
+//! cluster size. No member contacts more than [`REJOIN_ATTEMPTS_PER_TICK_MAX`] candidates. The interval
 //! has no backoff, because a host that is gone for good must not delay the retries of the others.
 //!
 //! A failed member's address may belong to another host by now. So the member is first pinged by
@@ -27,11 +27,11 @@ use super::{Node, StreamRequest};
 use crate::wire::message::{NodeState, Ping};
 
 /// Average number of members that contact a failed member or missing seed per rejoin interval.
-const CONTACTS_PER_CANDIDATE: f64 = 3.0;
+const REJOIN_ATTEMPTS_PER_CANDIDATE: f64 = 3.0;
 /// Maximum number of failed members and missing seeds that one member contacts per rejoin interval.
-const CONTACTS_PER_MEMBER_MAX: usize = 3;
+const REJOIN_ATTEMPTS_PER_TICK_MAX: usize = 3;
 /// Initial retry backoff while no other member is known. Doubles up to the rejoin interval.
-const RETRY_DELAY_ALONE_MIN: Duration = Duration::from_secs(2);
+const ISOLATED_REJOIN_DELAY_MIN: Duration = Duration::from_secs(2);
 /// Timeout for pinging a failed member. Linux retransmits a lost SYN after 1 s.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of seeds.
@@ -258,18 +258,18 @@ impl Node {
         if interval.is_zero() {
             return;
         }
-        let pause = if self.live_peers_len() > 0 {
+        let delay = if self.live_peers_len() > 0 {
             self.rejoin.attempts_alone = 0;
             interval
         } else {
             let doublings = self.rejoin.attempts_alone.min(16);
-            RETRY_DELAY_ALONE_MIN
+            ISOLATED_REJOIN_DELAY_MIN
                 .saturating_mul(1 << doublings)
                 .min(interval)
         };
         let jitter = self.rng.random_range(0.8..=1.2);
         self.timers
-            .arm_no_later_than(Timer::Rejoin, now + pause.mul_f64(jitter));
+            .arm_no_later_than(Timer::Rejoin, now + delay.mul_f64(jitter));
     }
 
     pub(super) fn rejoin_tick(&mut self, now: Instant) {
@@ -293,13 +293,13 @@ impl Node {
         let mut candidates = self.rejoin_candidates();
         // Spread the retries evenly over the live members: `share` is the number of candidates that
         // this one contacts. It is rounded up or down at random, so that the average is right.
-        let share =
-            CONTACTS_PER_CANDIDATE * candidates.len() as f64 / (self.live_peers_len() + 1) as f64;
+        let share = REJOIN_ATTEMPTS_PER_CANDIDATE * candidates.len() as f64
+            / (self.live_peers_len() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;
         candidates.shuffle(&mut self.rng);
         for candidate in candidates
             .into_iter()
-            .take(targets.min(CONTACTS_PER_MEMBER_MAX))
+            .take(targets.min(REJOIN_ATTEMPTS_PER_TICK_MAX))
         {
             self.counters.rejoin_attempts += 1;
             self.contact_candidate(now, candidate);

@@ -45,7 +45,7 @@ pub(super) struct SeedObservation {
 
 /// The number of seeds that belong to one cluster, and whether this node may choose that cluster.
 #[derive(Debug, Default)]
-struct SeedVotes {
+struct ClusterSeedCounts {
     /// Number of seeds with the same seed list as this node. `others` counts the rest.
     alike: usize,
     others: usize,
@@ -87,7 +87,7 @@ impl Node {
         sender: &PushNode,
         cluster: Option<ClusterId>,
     ) {
-        let other = cluster.filter(|_| cluster != self.cluster());
+        let other = cluster.filter(|_| cluster != self.cluster_id());
         let theirs = self.decode_membership(&sender.meta);
         let Some(seed) = self.rejoin.seeds.get_mut(&from) else {
             return;
@@ -130,10 +130,10 @@ impl Node {
     /// Moves this node to the cluster that its seeds belong to. If they disagree, the rules in the
     /// module documentation decide.
     pub(super) fn choose_cluster(&mut self, now: Instant) {
-        let (Some(own), Some(present)) = (self.identity.own, self.cluster()) else {
+        let (Some(own), Some(present)) = (self.identity.own, self.cluster_id()) else {
             return;
         };
-        let mut clusters = BTreeMap::<ClusterId, SeedVotes>::new();
+        let mut clusters = BTreeMap::<ClusterId, ClusterSeedCounts>::new();
         for (address, seed) in &self.rejoin.seeds {
             let entry = self.seed_entry(*address, seed);
             let (cluster, seeds, is_eligible) = match (

@@ -28,7 +28,7 @@ pub(super) struct SuspicionTimeouts {
     pub(super) confirmations_max: u32,
     /// Number of confirmations that reduces an unresponsive host's timeout to `silent`. Requiring
     /// them keeps an accuser that is itself cut off from declaring healthy members dead early.
-    pub(super) witnesses: u32,
+    pub(super) early_death_confirmations: u32,
 }
 
 impl SuspicionTimeouts {
@@ -52,15 +52,21 @@ impl SuspicionTimeouts {
             min,
             max: min.saturating_mul(max_mult),
             confirmations_max: if enough { confirmations_max } else { 0 },
-            witnesses: confirmations_max,
+            early_death_confirmations: confirmations_max,
         }
     }
 
     /// Caps `witnesses` at the number of `live` members other than the suspect and its first
     /// accuser.
     pub(super) fn capped_by_live_members(self, live: impl Iterator) -> Self {
-        let witnesses = live.skip(2).take(self.witnesses as usize).count() as u32;
-        Self { witnesses, ..self }
+        let witnesses = live
+            .skip(2)
+            .take(self.early_death_confirmations as usize)
+            .count() as u32;
+        Self {
+            early_death_confirmations: witnesses,
+            ..self
+        }
     }
 
     /// Returns the total timeout after `confirmations`, at most `confirmations_max`.
@@ -151,7 +157,7 @@ impl Suspicion {
 
     fn update_early_deadline(&mut self, now: Instant) {
         if let HostReachability::Silent { since, .. } = self.host
-            && self.confirmations >= self.timeouts.witnesses
+            && self.confirmations >= self.timeouts.early_death_confirmations
             && self.early_deadline.is_none()
         {
             self.early_deadline = Some(now.max(since + self.timeouts.silent));
@@ -198,7 +204,10 @@ impl Suspicion {
     /// Whether `accuser` would count as a confirmation: it is new, and more confirmations are
     /// needed.
     pub(super) fn is_new_accuser(&self, accuser: &str) -> bool {
-        let wanted = self.timeouts.confirmations_max.max(self.timeouts.witnesses);
+        let wanted = self
+            .timeouts
+            .confirmations_max
+            .max(self.timeouts.early_death_confirmations);
         self.confirmations < wanted && !self.accusers.contains(accuser)
     }
 
@@ -244,7 +253,7 @@ mod tests {
                     min: SECOND * min,
                     max: SECOND * max,
                     confirmations_max,
-                    witnesses: mult - 2,
+                    early_death_confirmations: mult - 2,
                 };
                 assert_eq!(
                     SuspicionTimeouts::new(mult, 6, members, SECOND),
@@ -262,7 +271,7 @@ mod tests {
             min: SECOND * min as u32,
             max: SECOND * max as u32,
             confirmations_max,
-            witnesses: confirmations_max,
+            early_death_confirmations: confirmations_max,
         };
         let rows = [
             (timeouts(2, 30, 3), seconds(&[30.0, 16.0, 7.810, 2.0])),

@@ -16,7 +16,7 @@ const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 /// exchange. A peer that knows the node at another address ignores the announcement until the old
 /// address has expired. Members with lazy push do not need the repetition, because they compare
 /// their member tables.
-const REANNOUNCE_DURATION: Duration = Duration::from_secs(300);
+const SELF_REANNOUNCE_WINDOW: Duration = Duration::from_secs(300);
 
 /// Error for a state exchange in which one node speaks a protocol version that another does not
 /// support. The peer's state was not merged.
@@ -206,7 +206,7 @@ impl Node {
     }
 
     pub(super) fn push_pull_tick(&mut self, now: Instant) {
-        if now.saturating_duration_since(self.addr_changed_at) < REANNOUNCE_DURATION
+        if now.saturating_duration_since(self.addr_changed_at) < SELF_REANNOUNCE_WINDOW
             && !self.leaving
             && !self.all_support_lazy_push()
         {

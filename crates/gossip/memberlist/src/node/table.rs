@@ -258,7 +258,7 @@ impl MemberTable {
     /// true; these are the second return value.
     pub(super) fn next_probe(
         &mut self,
-        us: &str,
+        local_name: &str,
         rng: &mut Pcg64Mcg,
         expired: impl Fn(&MemberEntry) -> bool,
     ) -> (Option<String>, Vec<MemberEntry>) {
@@ -278,7 +278,7 @@ impl MemberTable {
             };
             self.cursor += 1;
             let entry = &self.entries[place as usize];
-            if entry.is_live() && entry.name != us {
+            if entry.is_live() && entry.name != local_name {
                 return (Some(entry.name.clone()), reaped);
             }
             checks += 1;

@@ -83,8 +83,8 @@ impl Timers {
     }
 
     /// Returns the earliest deadline of any timer except `but`.
-    pub(super) fn next_deadline_except(&self, but: &Timer) -> Option<Instant> {
-        let mut others = self.order.iter().filter(|(_, timer)| timer != but);
+    pub(super) fn next_deadline_except(&self, excluded: &Timer) -> Option<Instant> {
+        let mut others = self.order.iter().filter(|(_, timer)| timer != excluded);
         others.next().map(|(at, _)| *at)
     }
 

@@ -2,7 +2,7 @@
 //! only allows TCP.
 //!
 //! Such a member counts as alive, but does not receive gossip. Each gossip datagram to it is
-//! therefore replaced by a state exchange, at most one per [`EXCHANGE_INTERVAL_MIN`]. Every kind of
+//! therefore replaced by a state exchange, at most one per [`TCP_ONLY_EXCHANGE_INTERVAL_MIN`]. Every kind of
 //! peer supports state exchanges, and they transfer members and messages in both directions. Pings
 //! by UDP continue, and the first ack ends this state.
 
@@ -16,7 +16,7 @@ use super::{Node, StreamRequest, timers::Timer};
 /// counts as blocked.
 const TCP_ONLY_ROUNDS_THRESHOLD: u32 = 3;
 /// Minimum time between state exchanges with one member in place of gossip.
-const EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const TCP_ONLY_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of members tracked as possibly or certainly unreachable by UDP.
 const TRACKED_UDP_PATHS_MAX: usize = 1024;
 
@@ -155,7 +155,7 @@ impl Node {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;
         };
-        let next = path.exchanged.map(|at| at + EXCHANGE_INTERVAL_MIN);
+        let next = path.exchanged.map(|at| at + TCP_ONLY_EXCHANGE_INTERVAL_MIN);
         match next.filter(|next| now < *next) {
             Some(next) => self.timers.arm(Timer::Exchange(name.to_owned()), next),
             None => {

@@ -28,7 +28,7 @@ pub trait Application {
     fn initial_state(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes;
 
     /// Returns the reply to the peer's state `theirs`. Called before that state is merged.
-    fn reply(&self, now: Instant, theirs: &Bytes, join: bool) -> Bytes;
+    fn reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
 
     /// Returns the state that opens an exchange with `peer` without tables, where `members` is the
     /// digest of the local table. `None` requests an exchange with tables. If the digests differ,
@@ -37,16 +37,21 @@ pub trait Application {
         &self,
         now: Instant,
         peer: &Member,
-        members: u64,
+        table_digest: u64,
     ) -> Option<Bytes> {
-        let _ = (now, peer, members);
+        let _ = (now, peer, table_digest);
         None
     }
 
     /// Returns the reply to the peer's state `theirs`, which arrived without a member table. Return
     /// `None` to reply with the local member table anyway.
-    fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
-        let _ = (now, theirs, members);
+    fn reply_without_table(
+        &self,
+        now: Instant,
+        peer_state: &Bytes,
+        table_digest: u64,
+    ) -> Option<Bytes> {
+        let _ = (now, peer_state, table_digest);
         None
     }
 

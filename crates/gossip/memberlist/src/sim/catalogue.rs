@@ -18,8 +18,8 @@ pub struct Catalogue {
 
 impl Catalogue {
     /// Encodes one record, with `padding` extra bytes.
-    pub fn encode_record(key: &str, stamp: u64, padding: usize) -> Bytes {
-        let mut record = format!("{key} {stamp} {}", "x".repeat(padding));
+    pub fn encode_record(key: &str, version: u64, padding: usize) -> Bytes {
+        let mut record = format!("{key} {version} {}", "x".repeat(padding));
         let sum = crc32fast::hash(record.as_bytes());
         record.push_str(&format!(" {sum:08x}"));
         record.into()
@@ -33,12 +33,12 @@ impl Catalogue {
             return None;
         }
         let mut fields = content.split(' ');
-        let (key, stamp) = (fields.next()?, fields.next()?.parse().ok()?);
+        let (key, version) = (fields.next()?, fields.next()?.parse().ok()?);
         let newest = self.records.entry(key.to_owned()).or_default();
-        if *newest >= stamp {
+        if *newest >= version {
             return None;
         }
-        *newest = stamp;
+        *newest = version;
         Some(key.to_owned())
     }
 
@@ -47,7 +47,7 @@ impl Catalogue {
         let lines: Vec<Bytes> = self
             .records
             .iter()
-            .map(|(key, stamp)| Self::encode_record(key, *stamp, 0))
+            .map(|(key, version)| Self::encode_record(key, *version, 0))
             .collect();
         lines.join(&b'\n').into()
     }
@@ -69,7 +69,7 @@ impl Catalogue {
 impl Application for Catalogue {
     /// Forwards new records.
     fn handle_event(&mut self, _now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest> {
-        let news: Vec<(String, Bytes)> = match event {
+        let new_records: Vec<(String, Bytes)> = match event {
             Event::Message(bytes) => self
                 .merge(&bytes)
                 .map(|key| (key, bytes))
@@ -78,7 +78,7 @@ impl Application for Catalogue {
             Event::RemoteState { state, .. } => self.merge_state(&state),
             _ => Vec::new(),
         };
-        for (key, record) in news {
+        for (key, record) in new_records {
             node.broadcast(Some(key), record);
         }
         Vec::new()

@@ -91,7 +91,7 @@ struct ObservedRow {
 }
 
 #[derive(Debug, Default)]
-struct NodeView {
+struct ObservedNode {
     name: String,
     rows: BTreeMap<String, ObservedRow>,
     rows_len: usize,
@@ -117,15 +117,15 @@ struct NodeView {
 /// State of the invariant checks.
 #[derive(Debug, Default)]
 pub struct Checker {
-    views: Vec<NodeView>,
+    views: Vec<ObservedNode>,
     /// Whether the host is running, by host name. `clusters` holds each host's cluster name.
     running: BTreeMap<String, bool>,
     clusters: BTreeMap<String, String>,
     /// Highest incarnation that a node has had itself or that the scenario has forged, by name.
-    genuine: BTreeMap<String, u32>,
+    highest_incarnations: BTreeMap<String, u32>,
     /// Whether datagrams are damaged in transit, so that their contents may match no real
     /// announcement.
-    damaged: bool,
+    corrupts_datagrams: bool,
     /// The extra invariants currently enabled.
     pub rules: OptionalInvariants,
     /// The first violated invariant.
@@ -134,9 +134,9 @@ pub struct Checker {
 
 impl Checker {
     /// Creates a checker. `damaged` tells whether the network damages datagrams.
-    pub fn new(damaged: bool) -> Self {
+    pub fn new(corrupts_datagrams: bool) -> Self {
         Self {
-            damaged,
+            corrupts_datagrams,
             ..Self::default()
         }
     }
@@ -146,7 +146,7 @@ impl Checker {
     }
 
     /// Records a violation, unless there is an earlier one.
-    pub fn fail(&mut self, invariant: &'static str, at: Duration, detail: String) {
+    pub fn record_violation(&mut self, invariant: &'static str, at: Duration, detail: String) {
         self.violation.get_or_insert(Violation {
             invariant,
             at,
@@ -157,12 +157,12 @@ impl Checker {
     /// Records the start of a host.
     pub(super) fn record_start(&mut self, id: HostId, config: &Config) {
         while self.views.len() <= id {
-            self.views.push(NodeView::default());
+            self.views.push(ObservedNode::default());
         }
-        self.views[id] = NodeView {
+        self.views[id] = ObservedNode {
             name: config.name.clone(),
             running_addr: Some(SocketAddr::new(config.advertise, config.port())),
-            ..NodeView::default()
+            ..ObservedNode::default()
         };
         self.running.insert(config.name.clone(), true);
         self.clusters
@@ -184,14 +184,17 @@ impl Checker {
     /// Records that the scenario has forged a message about `name` with this incarnation, so that
     /// the checker does not report the incarnation as invented by a node.
     pub fn record_forged(&mut self, name: &str, incarnation: u32) {
-        let highest = self.genuine.entry(name.to_owned()).or_default();
+        let highest = self
+            .highest_incarnations
+            .entry(name.to_owned())
+            .or_default();
         *highest = (*highest).max(incarnation);
     }
 
     /// Returns a running host and a live member of its table that it has not pinged directly since
     /// `since`.
     pub fn find_unpinged_member(&self, since: Duration) -> Option<(String, String)> {
-        let running = |view: &&NodeView| self.running.get(&view.name) == Some(&true);
+        let running = |view: &&ObservedNode| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
             let live = view.rows.iter().filter(|(name, row)| {
                 **name != view.name && matches!(row.state, NodeState::Alive | NodeState::Suspect)
@@ -239,13 +242,13 @@ impl Checker {
             Ok(messages) => messages,
             Err(problem) => {
                 let detail = format!("{} emits a datagram: {problem}", view.name);
-                return self.fail("P20 Go-peer safety", now, detail);
+                return self.record_violation("P20 Go-peer safety", now, detail);
             }
         };
         let length = transmit.bytes.len();
         if length > config.udp_buffer_size + PACKET_BUDGET_SLACK_BYTES {
             let detail = format!("{} emits {length} bytes", view.name);
-            return self.fail("P20 Go-peer safety", now, detail);
+            return self.record_violation("P20 Go-peer safety", now, detail);
         }
         let is_contact = view.contacts.contains(&transmit.to)
             || step == (StepTrigger::Datagram { from: transmit.to })
@@ -254,12 +257,12 @@ impl Checker {
             || node.is_disputed_addr(transmit.to);
         if !is_contact {
             let detail = format!("{} sends to a stranger, {}", view.name, transmit.to);
-            return self.fail("P15 amplification", now, detail);
+            return self.record_violation("P15 amplification", now, detail);
         }
         let relaying = node.relays_len() > view.relays;
         let relayed = node.relays_len() < view.relays && step != StepTrigger::Timeout;
         let probing = messages.iter().any(is_probe_message);
-        let mut accusation_missing = false;
+        let mut lacks_suspect_message = false;
         tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
         for message in &messages {
             match message {
@@ -268,12 +271,12 @@ impl Checker {
                     let target = &ping.node;
                     view.pinged.insert(target.clone(), now);
                     // A ping to a suspect must include the accusation: only the suspect can refute.
-                    let has_accusation = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
+                    let has_suspect_message = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
                     // Require the suspect message only if the member was suspect both before and
                     // after this step. Otherwise the suspicion may have started after the ping was
                     // sent.
                     let before = view.rows.get(target);
-                    let doubted = step == StepTrigger::Timeout
+                    let was_suspect = step == StepTrigger::Timeout
                         && before.is_some_and(|seen| seen.state == NodeState::Suspect)
                         && node.rows().any(|row| {
                             row.name == target
@@ -281,20 +284,20 @@ impl Checker {
                                 && row.state == NodeState::Suspect
                                 && row.incarnation < u32::MAX
                         });
-                    accusation_missing |= doubted && !has_accusation;
+                    lacks_suspect_message |= was_suspect && !has_suspect_message;
                 }
                 Message::Ack(_) => tally.acks_relayed += u64::from(relayed),
                 Message::Nack(_) => tally.nacks += 1,
                 _ => {}
             }
         }
-        if accusation_missing {
+        if lacks_suspect_message {
             let detail = format!("{} pings a suspect without the accusation", view.name);
-            return self.fail("P4 refutation", now, detail);
+            return self.record_violation("P4 refutation", now, detail);
         }
         // Count gossip sent to suspect and dead members. Skip this on a network that corrupts
         // datagrams, where a row with a corrupted name may have the same address as the real node.
-        if step == StepTrigger::Timeout && !probing && !eager && !self.damaged {
+        if step == StepTrigger::Timeout && !probing && !eager && !self.corrupts_datagrams {
             // Count the datagram only if the receiver's state did not change in this step.
             // Otherwise the change may have happened after the gossip round.
             let state = node
@@ -330,7 +333,7 @@ impl Checker {
                 "{} holds {} dead, which runs",
                 self.views[id].name, member.name
             );
-            self.fail("P4 refutation", now, detail);
+            self.record_violation("P4 refutation", now, detail);
         }
         false_death
     }
@@ -340,7 +343,7 @@ impl Checker {
         &mut self,
         id: HostId,
         node: &Node,
-        local: Instant,
+        local_now: Instant,
         now: Duration,
         step: StepTrigger,
         tally: &mut Tally,
@@ -351,11 +354,11 @@ impl Checker {
         let problem = self
             .check_bounds(id, node, step)
             .or_else(|| self.check_timers(id, node))
-            .or_else(|| self.check_gossip(id, node, local, step))
-            .or_else(|| self.check_table(id, node, local, step, tally));
+            .or_else(|| self.check_gossip(id, node, local_now, step))
+            .or_else(|| self.check_table(id, node, local_now, step, tally));
         if let Some((invariant, detail)) = problem {
             let detail = format!("{}: {detail}", self.views[id].name);
-            self.fail(invariant, now, detail);
+            self.record_violation(invariant, now, detail);
         }
     }
 
@@ -474,7 +477,7 @@ impl Checker {
         &mut self,
         id: HostId,
         node: &Node,
-        local: Instant,
+        local_now: Instant,
         step: StepTrigger,
     ) -> Option<(&'static str, String)> {
         let view = &mut self.views[id];
@@ -484,7 +487,7 @@ impl Checker {
         if queued && at.is_none() && gossips && node.has_live_peer() {
             return Some(("P17 timers", "queued for no gossip round".to_owned()));
         }
-        if at.is_some_and(|at| at > local + interval) {
+        if at.is_some_and(|at| at > local_now + interval) {
             return Some(("P17 timers", "a gossip round left out".to_owned()));
         }
         let idle = !queued && !view.queued && at.is_some();
@@ -506,7 +509,7 @@ impl Checker {
         &mut self,
         id: HostId,
         node: &Node,
-        local: Instant,
+        local_now: Instant,
         step: StepTrigger,
         tally: &mut Tally,
     ) -> Option<(&'static str, String)> {
@@ -516,7 +519,7 @@ impl Checker {
         }
         let keep = node.config().gossip_to_the_dead;
         let overdue = |seen: &ObservedRow| {
-            !is_live(seen.state) && local.saturating_duration_since(seen.since) > keep
+            !is_live(seen.state) && local_now.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
         // Find out whether a death in this step came from this node's own suspicion. A timer may
@@ -558,7 +561,14 @@ impl Checker {
                     .or_else(|| self.check_row(node, row.name, before.as_ref(), &new, step))
                     .or_else(|| {
                         let before = before.as_ref().filter(|_| is_own_verdict);
-                        check_death(node, row.name, before, &new, local, silent_deaths)
+                        check_suspicion_duration(
+                            node,
+                            row.name,
+                            before,
+                            &new,
+                            local_now,
+                            silent_deaths,
+                        )
                     });
                 let refuted = before.is_some_and(|seen| seen.state == NodeState::Suspect)
                     && new.state == NodeState::Alive;
@@ -605,8 +615,8 @@ impl Checker {
             && node.config().profile == Profile::GoSidecar
             && self.rules.leaver.as_deref() == Some(name);
         if self.rules.no_suspicion && changed && runs && !left_sent_as_dead {
-            let doubted = matches!(new.state, NodeState::Suspect | NodeState::Dead);
-            if doubted {
+            let is_suspect_or_dead = matches!(new.state, NodeState::Suspect | NodeState::Dead);
+            if is_suspect_or_dead {
                 return Some(("P2 accuracy", change()));
             }
         }
@@ -614,12 +624,12 @@ impl Checker {
         {
             return Some(("P7 resurrection", change()));
         }
-        if !self.damaged {
+        if !self.corrupts_datagrams {
             let cluster = self.clusters.get(name);
             if cluster != Some(&node.config().cluster_name) {
                 return Some(("P13 isolation", format!("{name} of cluster {cluster:?}")));
             }
-            if new.incarnation > self.genuine.get(name).copied().unwrap_or(0) {
+            if new.incarnation > self.highest_incarnations.get(name).copied().unwrap_or(0) {
                 return Some(("P8 incarnation", format!("{} was never its own", change())));
             }
         }
@@ -676,12 +686,12 @@ fn check_own_row(
 }
 
 /// Checks that an expired suspicion has lasted its minimum time.
-fn check_death(
+fn check_suspicion_duration(
     node: &Node,
     name: &str,
     before: Option<&ObservedRow>,
     new: &ObservedRow,
-    local: Instant,
+    local_now: Instant,
     may_be_silent: bool,
 ) -> Option<(&'static str, String)> {
     let seen = before.filter(|seen| seen.state == NodeState::Suspect)?;
@@ -696,7 +706,7 @@ fn check_death(
                 .mul_f64(UNRESPONSIVE_TIMEOUT_INTERVALS),
         );
     }
-    let lasted = local.saturating_duration_since(seen.since);
+    let lasted = local_now.saturating_duration_since(seen.since);
     // `shortest` is based on the smallest table size in the step in which the suspicion began.
     (lasted + Duration::from_millis(1) < shortest).then(|| {
         (

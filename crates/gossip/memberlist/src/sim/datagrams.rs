@@ -38,7 +38,7 @@ impl<A: Application> Network<A> {
         }
         let faults = self.faults;
         let mut from = self.hosts[id].addr;
-        if self.links.expect_replies(id, peer, self.now) == Some(Firewall::Nat) {
+        if self.links.open_firewall_for_replies(id, peer, self.now) == Some(Firewall::Nat) {
             from.set_port(from.port() ^ NAT_PORT_BIT);
         }
         let duplicated = self.rng.random_bool(faults.duplication);

@@ -190,7 +190,7 @@ impl Links {
 
     /// Opens the firewall on the return path for replies to a datagram. Returns that firewall, if
     /// any.
-    pub(super) fn expect_replies(
+    pub(super) fn open_firewall_for_replies(
         &mut self,
         from: HostId,
         to: HostId,

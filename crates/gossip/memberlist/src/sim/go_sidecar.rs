@@ -45,12 +45,12 @@ pub enum FieldType {
 }
 
 /// Names and types of the fields of a structure, in order.
-pub type Fields = &'static [(&'static str, FieldType)];
+pub type FieldSchema = &'static [(&'static str, FieldType)];
 
 const SEQ_NO_FIELD: (&str, FieldType) = ("SeqNo", Number(u32::MAX));
 const INCARNATION_FIELD: (&str, FieldType) = ("Incarnation", Number(u32::MAX));
 const CLUSTER_NAME_FIELD: (&str, FieldType) = ("ClusterName", Text(255));
-const INDIRECT_PING_FIELDS: Fields = &[
+const INDIRECT_PING_FIELDS: FieldSchema = &[
     ("Nack", Bool),
     ("Node", Name),
     ("Port", Number(65_535)),
@@ -59,18 +59,18 @@ const INDIRECT_PING_FIELDS: Fields = &[
 ];
 /// The optional reply address fields of a ping. They are omitted when empty, and older peers skip
 /// them.
-const SOURCE_FIELDS: Fields = &[
+const SOURCE_FIELDS: FieldSchema = &[
     ("SourceAddr", Address),
     ("SourceNode", Name),
     ("SourcePort", Number(65_535)),
 ];
-const FAILURE_REPORT_FIELDS: Fields = &[
+const FAILURE_REPORT_FIELDS: FieldSchema = &[
     CLUSTER_NAME_FIELD,
     ("From", Text(255)),
     INCARNATION_FIELD,
     ("Node", Name),
 ];
-const ALIVE_FIELDS: Fields = &[
+const ALIVE_FIELDS: FieldSchema = &[
     ("Addr", Address),
     CLUSTER_NAME_FIELD,
     INCARNATION_FIELD,
@@ -79,7 +79,7 @@ const ALIVE_FIELDS: Fields = &[
     ("Port", Number(65_535)),
     ("Vsn", Versions),
 ];
-const COMPRESS_FIELDS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
+const COMPRESS_FIELDS: FieldSchema = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
 
 /// Checks a datagram of a simulated node, and returns its messages.
 pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
@@ -134,7 +134,7 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
     let Some(mut rest) = message.strip_prefix(&[9]) else {
         return Ok(message.to_vec());
     };
-    let compressed = Structure::read(&mut rest, COMPRESS_FIELDS, "")?;
+    let compressed = DecodedMap::read(&mut rest, COMPRESS_FIELDS, "")?;
     check_end(rest)?;
     weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8)
         .decode(compressed.raw_field("Buf").unwrap_or_default())
@@ -144,7 +144,7 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
 /// Checks one message of a datagram.
 pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
     let (type_id, mut rest) = message.split_first().ok_or("empty message")?;
-    let fields: Fields = match type_id {
+    let fields: FieldSchema = match type_id {
         0 => &[("Node", Text(255)), SEQ_NO_FIELD],
         1 => INDIRECT_PING_FIELDS,
         2 => &[("Payload", Bytes(512)), SEQ_NO_FIELD],
@@ -154,7 +154,7 @@ pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
         11 => &[SEQ_NO_FIELD],
         other => return Err(format!("message of type {other}")),
     };
-    let structure = Structure::read(&mut rest, fields, cluster)?;
+    let structure = DecodedMap::read(&mut rest, fields, cluster)?;
     match (type_id, structure.number_field("Incarnation")) {
         (4, Some(0)) => Err("alive at incarnation 0".to_owned()),
         (3 | 5, Some(u32::MAX)) if structure.raw_field("From") != structure.raw_field("Node") => {
@@ -166,15 +166,15 @@ pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
 
 /// The numeric and string fields of a decoded msgpack map, by field name.
 #[derive(Debug, Default)]
-pub struct Structure<'a> {
+pub struct DecodedMap<'a> {
     numbers: Vec<(&'static str, u32)>,
     raws: Vec<(&'static str, &'a [u8])>,
 }
 
-impl<'a> Structure<'a> {
+impl<'a> DecodedMap<'a> {
     /// Reads a msgpack map from the start of `rest`. It must have exactly `fields`, plus optionally
     /// a ping's source fields. If it has a cluster name, that must equal `cluster`.
-    pub fn read(rest: &mut &'a [u8], fields: Fields, cluster: &str) -> Result<Self> {
+    pub fn read(rest: &mut &'a [u8], fields: FieldSchema, cluster: &str) -> Result<Self> {
         let marker = read_uint(rest, 1)?;
         ensure(marker & 0xf0 == 0x80, || {
             format!("map with marker {marker:02x}")
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn messages_that_harm_the_fork_are_errors() {
-        let valid = golden("alive");
+        let valid = golden_bytes("alive");
         check_datagram(&valid, "default").unwrap();
         for datagram in [
             &b""[..],
@@ -296,8 +296,8 @@ mod tests {
             &compound(&[b"\x08x", b""]),
             &compound(&[b"", b"\x08x"]),
             &[12, 0, 0, 0, 0],
-            &golden("compress-nothing"),
-            &golden("label"),
+            &golden_bytes("compress-nothing"),
+            &golden_bytes("label"),
             b"\x00\x82\xa4Node\xc4\x01b\xa5SeqNo\x07",
             b"\x00\x82\xa5SeqNo\x07\xa4Node\xa1b",
             b"\x04\x81\xa4Addr\xa0",

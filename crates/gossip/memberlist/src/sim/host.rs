@@ -12,7 +12,7 @@ use super::clock::Clock;
 use crate::node::{Config, Event, Node, SharedRow, StreamRequest, TcpOutcome};
 
 /// Number of datagrams that a host with a slow processor handles before its timers fire.
-pub(super) const DATAGRAMS_BEFORE_TIMERS: usize = 64;
+pub(super) const DATAGRAMS_BEFORE_TIMERS_MAX: usize = 64;
 
 /// The request or reply of a state exchange, while in transit.
 #[derive(Debug, Clone)]

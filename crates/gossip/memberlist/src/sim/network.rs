@@ -15,7 +15,7 @@ use super::catalogue::Catalogue;
 use super::checker::{Checker, StepTrigger};
 use super::clock::Clock;
 use super::faults::{Faults, Firewall, LinkFaults, Links};
-use super::host::{DATAGRAMS_BEFORE_TIMERS, Delivery, Host, Traffic};
+use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Delivery, Host, Traffic};
 use super::stats::Tally;
 use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest};
 use crate::wire::message::NodeState;
@@ -68,7 +68,7 @@ impl Network {
     }
 
     /// Returns the settings of a new host: the LAN profile with an address of its own.
-    pub fn config(name: impl Into<String>, id: HostId) -> Config {
+    pub fn default_host_config(name: impl Into<String>, id: HostId) -> Config {
         let [_, _, high, low] = (id as u32 + 1).to_be_bytes();
         Config::lan(name, IpAddr::V4(Ipv4Addr::new(10, 0, high, low)))
     }
@@ -190,7 +190,7 @@ impl<A: Application> Network<A> {
         host.inbox.clear();
         (host.busy_until, host.frozen_until) = (Duration::ZERO, Duration::ZERO);
         host.reads_paused_until = Duration::ZERO;
-        self.schedule(id, None);
+        self.set_wakeup(id, None);
     }
 
     /// Freezes a host for a while. Messages that arrive meanwhile wait in its inbox.
@@ -200,7 +200,7 @@ impl<A: Application> Network<A> {
         host.busy_until = host.busy_until.max(until);
         host.frozen_until = host.frozen_until.max(until);
         self.tally.freezes += 1;
-        self.reschedule(id);
+        self.schedule_next_wakeup(id);
     }
 
     /// Stops a host from reading messages for `time` while its timers keep firing, as on an
@@ -208,7 +208,7 @@ impl<A: Application> Network<A> {
     pub fn pause_reads(&mut self, id: HostId, time: Duration) {
         let host = &mut self.hosts[id];
         host.reads_paused_until = host.reads_paused_until.max(self.now + time);
-        self.reschedule(id);
+        self.schedule_next_wakeup(id);
     }
 
     /// Lets a host that is frozen or busy continue at once.
@@ -221,10 +221,16 @@ impl<A: Application> Network<A> {
 
     /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
     /// `inbox_max`.
-    pub fn set_processing_limits(&mut self, id: HostId, handling: Duration, inbox_max: usize) {
+    pub fn set_processing_limits(
+        &mut self,
+        id: HostId,
+        time_per_datagram: Duration,
+        inbox_max: usize,
+    ) {
         let host = &mut self.hosts[id];
-        (host.handling, host.inbox_max) = (handling, inbox_max.clamp(1, INBOX_DATAGRAMS_MAX));
-        self.tally.slowdowns += u64::from(!handling.is_zero());
+        (host.handling, host.inbox_max) =
+            (time_per_datagram, inbox_max.clamp(1, INBOX_DATAGRAMS_MAX));
+        self.tally.slowdowns += u64::from(!time_per_datagram.is_zero());
     }
 
     /// Restores a host's default processing time and inbox capacity.
@@ -313,16 +319,16 @@ impl<A: Application> Network<A> {
     /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them.
     /// Default no. Also sets [`Network::set_omit_tables`] to the same value. Intended for large
     /// clusters of one version and one cluster name, if the exchange itself is not measured.
-    pub fn set_skip_table_encoding(&mut self, measuring: bool) {
-        self.skips_table_encoding = measuring;
-        self.omits_tables = measuring;
+    pub fn set_skip_table_encoding(&mut self, skip: bool) {
+        self.skips_table_encoding = skip;
+        self.omits_tables = skip;
     }
 
     /// Sets whether members omit their tables from state exchanges while the digests match, as
     /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
     /// setting.
-    pub fn set_omit_tables(&mut self, brief: bool) {
-        self.omits_tables = brief;
+    pub fn set_omit_tables(&mut self, omit: bool) {
+        self.omits_tables = omit;
     }
 
     /// Makes host `id` add `seed` to its seeds and join it.
@@ -366,7 +372,7 @@ impl<A: Application> Network<A> {
     /// host restarts.
     pub fn set_application(&mut self, id: HostId, application: A) {
         self.hosts[id].application = Some(application);
-        self.reschedule(id);
+        self.schedule_next_wakeup(id);
     }
 
     /// Returns the application of a host.
@@ -615,7 +621,7 @@ impl<A: Application> Network<A> {
             }
             let local = host.clock.local_time_at(now);
             let due = host.deadline().is_some_and(|deadline| deadline <= local);
-            let timers_first = due && host.handled_since_timers >= DATAGRAMS_BEFORE_TIMERS;
+            let timers_first = due && host.handled_since_timers >= DATAGRAMS_BEFORE_TIMERS_MAX;
             let reads = !timers_first && host.reads_paused_until <= now;
             if reads && let Some(delivery) = host.inbox.pop_front() {
                 host.busy_until = now + host.handling;
@@ -630,7 +636,7 @@ impl<A: Application> Network<A> {
                 break;
             }
         }
-        self.reschedule(id);
+        self.schedule_next_wakeup(id);
     }
 
     /// Fires the timers of a host's application.
@@ -684,7 +690,7 @@ impl<A: Application> Network<A> {
         {
             checker.end_step(id, node, local, self.now, step, &mut self.tally);
         }
-        self.reschedule(id);
+        self.schedule_next_wakeup(id);
         Some(result)
     }
 
@@ -717,7 +723,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Schedules the next wake-up of a host: when its processor is free, or at its next deadline.
-    fn reschedule(&mut self, id: HostId) {
+    fn schedule_next_wakeup(&mut self, id: HostId) {
         let host = &self.hosts[id];
         let at = host.node.as_ref().and_then(|_| {
             let deadline = host
@@ -731,10 +737,10 @@ impl<A: Application> Network<A> {
                 Some(reading)
             }
         });
-        self.schedule(id, at.map(|at| at.max(self.now)));
+        self.set_wakeup(id, at.map(|at| at.max(self.now)));
     }
 
-    fn schedule(&mut self, id: HostId, at: Option<Duration>) {
+    fn set_wakeup(&mut self, id: HostId, at: Option<Duration>) {
         if self.hosts[id].wakeup == at {
             return;
         }

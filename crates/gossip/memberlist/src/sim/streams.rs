@@ -54,8 +54,8 @@ impl<A: Application> Network<A> {
         self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Reached, connected, deadline);
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
-        let answers = host.frozen_until <= self.now + answered && host.config.name == ping.node;
-        if self.accepting_host(id, to).is_some() && answers && !self.rejects_stream(peer, id) {
+        let responds = host.frozen_until <= self.now + answered && host.config.name == ping.node;
+        if self.accepting_host(id, to).is_some() && responds && !self.rejects_stream(peer, id) {
             self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
         }
     }
@@ -95,7 +95,7 @@ impl<A: Application> Network<A> {
             return;
         };
         let generation = self.hosts[id].generation;
-        let patience = self.hosts[id].config.tcp_timeout;
+        let timeout = self.hosts[id].config.tcp_timeout;
         let Some(peer) = self.accepting_host(id, to) else {
             let nothing = Delivery::Reply {
                 from: to,
@@ -103,7 +103,7 @@ impl<A: Application> Network<A> {
                 side: ExchangeData::default(),
                 join,
             };
-            return self.enqueue(patience, id, nothing);
+            return self.enqueue(timeout, id, nothing);
         };
         let cut = self.rng.random_bool(self.faults.stream_cut);
         let cut_request = cut && self.rng.random_bool(0.5);
@@ -234,22 +234,40 @@ impl<A: Application> Network<A> {
             } => {
                 let Some(mut request) = decode_exchange(side, join, filter) else {
                     // Close the connection without a reply, which the requester detects at once.
-                    return self.reply(id, from, generation, ExchangeData::default(), join);
+                    return self.send_exchange_reply(
+                        id,
+                        from,
+                        generation,
+                        ExchangeData::default(),
+                        join,
+                    );
                 };
                 let join = request.join();
                 if !join && self.node(id).is_some_and(Node::is_detached) {
-                    return self.reply(id, from, generation, ExchangeData::default(), join);
+                    return self.send_exchange_reply(
+                        id,
+                        from,
+                        generation,
+                        ExchangeData::default(),
+                        join,
+                    );
                 }
                 if let DecodedExchange::Message(table) = &request
-                    && let Some(Err(refusal)) =
+                    && let Some(Err(rejection)) =
                         self.step_node(id, StepTrigger::Exchange, |node, now| {
                             node.admit_request(now, table)
                         })
                 {
-                    let reply = refusal
+                    let reply = rejection
                         .reply
                         .map(|table| self.hosts[id].encode_table(table, false));
-                    return self.reply(id, from, generation, reply.unwrap_or_default(), join);
+                    return self.send_exchange_reply(
+                        id,
+                        from,
+                        generation,
+                        reply.unwrap_or_default(),
+                        join,
+                    );
                 }
                 let role = ExchangeRole::Responder {
                     theirs: request.user_state(),
@@ -263,7 +281,7 @@ impl<A: Application> Network<A> {
                     let _ = request.merge(node, now, join);
                 });
                 let reply = if cut_reply { reply.truncated() } else { reply };
-                self.reply(id, from, generation, reply, join);
+                self.send_exchange_reply(id, from, generation, reply, join);
             }
             Delivery::Reply {
                 from,
@@ -312,15 +330,22 @@ impl<A: Application> Network<A> {
         }
     }
 
-    fn reply(&mut self, id: HostId, to: HostId, generation: u64, side: ExchangeData, join: bool) {
+    fn send_exchange_reply(
+        &mut self,
+        id: HostId,
+        to: HostId,
+        generation: u64,
+        side: ExchangeData,
+        join: bool,
+    ) {
         let from = self.hosts[id].addr;
-        let patience = self.hosts[to].config.tcp_timeout;
+        let timeout = self.hosts[to].config.tcp_timeout;
         // The link may have been cut since the connection was opened.
         let (side, delay) = if self.links.can_connect(to, id, self.now) {
             (side, self.stream_delay())
         } else {
             self.tally.blocked += 1;
-            (ExchangeData::default(), patience)
+            (ExchangeData::default(), timeout)
         };
         let reply = Delivery::Reply {
             from,

@@ -16,7 +16,8 @@ pub const CONTAINER_DEPTH_MAX: usize = 3;
 
 /// Maximum number of messages plus errors decoded from one datagram: [`MESSAGES_PER_PACKET_MAX`],
 /// one error that reports the excess, and one truncation error per enclosing compound.
-pub const RESULTS_PER_PACKET_MAX: usize = MESSAGES_PER_PACKET_MAX + 1 + CONTAINER_DEPTH_MAX;
+pub const MESSAGES_AND_ERRORS_PER_PACKET_MAX: usize =
+    MESSAGES_PER_PACKET_MAX + 1 + CONTAINER_DEPTH_MAX;
 
 /// Maximum number of parts written into one compound message. The format allows 255. But Go
 /// Sidecar's fork and older HashiCorp versions compute the size of the length table in eight bits,

@@ -215,17 +215,17 @@ fn write_message<Name: AsRef<str>, Octets: AsRef<[u8]>>(
             out.push(type_id::ACK);
             body::encode_ack(out, ack);
         }
-        Message::Suspect(accusation) => {
+        Message::Suspect(report) => {
             out.push(type_id::SUSPECT);
-            body::encode_failure_report(out, cluster_name, accusation);
+            body::encode_failure_report(out, cluster_name, report);
         }
         Message::Alive(alive) => {
             out.push(type_id::ALIVE);
             body::encode_alive(out, cluster_name, alive);
         }
-        Message::Dead(accusation) => {
+        Message::Dead(report) => {
             out.push(type_id::DEAD);
-            body::encode_failure_report(out, cluster_name, accusation);
+            body::encode_failure_report(out, cluster_name, report);
         }
         Message::User(content) => {
             out.push(type_id::USER);

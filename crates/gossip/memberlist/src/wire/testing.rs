@@ -10,7 +10,7 @@ pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the bytes called `name` in `tests/vectors/constructed.txt`.
-pub(crate) fn golden(name: &str) -> Vec<u8> {
+pub(crate) fn golden_bytes(name: &str) -> Vec<u8> {
     let mut lines = include_str!("../../tests/vectors/constructed.txt").lines();
     let hex = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     unhex(hex.unwrap_or_else(|| panic!("no golden bytes called {name}")))
@@ -29,7 +29,7 @@ pub(crate) fn filter(name: &str) -> ClusterFilter {
 }
 
 /// A filter that also accepts messages without a cluster name.
-pub(crate) fn lenient(name: &str) -> ClusterFilter {
+pub(crate) fn lenient_filter(name: &str) -> ClusterFilter {
     ClusterFilter {
         name: name.to_owned(),
         accept_missing: true,
@@ -41,7 +41,7 @@ pub(crate) fn address(last: u8) -> SocketAddr {
 }
 
 /// The address 10.0.0.`last` in sixteen bytes.
-pub(crate) fn mapped(last: u8) -> RawIp {
+pub(crate) fn ipv4_mapped_address(last: u8) -> RawIp {
     RawIp::V16([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, last])
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn alive_at(name: &str, addr: SocketAddr, incarnation: u32) -> Alive 
     }
 }
 
-pub(crate) fn probe(seq_no: u32, node: &str) -> Ping {
+pub(crate) fn ping_body(seq_no: u32, node: &str) -> Ping {
     Ping {
         seq_no,
         node: node.to_owned(),
@@ -70,7 +70,7 @@ pub(crate) fn probe(seq_no: u32, node: &str) -> Ping {
 }
 
 pub(crate) fn ping(seq_no: u32, node: &str) -> Message {
-    Message::Ping(probe(seq_no, node))
+    Message::Ping(ping_body(seq_no, node))
 }
 
 /// Request to probe `n{id}`.
@@ -85,11 +85,11 @@ pub(crate) fn relay_request(seq_no: u32, id: u8, nack: bool) -> IndirectPing {
     }
 }
 
-pub(crate) fn indirect(seq_no: u32, id: u8, nack: bool) -> Message {
+pub(crate) fn indirect_ping(seq_no: u32, id: u8, nack: bool) -> Message {
     Message::IndirectPing(relay_request(seq_no, id, nack))
 }
 
-pub(crate) fn source(addr: SocketAddr, node: &str) -> Option<ReplyAddress> {
+pub(crate) fn reply_address(addr: SocketAddr, node: &str) -> Option<ReplyAddress> {
     let (addr, port, node) = (addr.ip().into(), addr.port(), node.to_owned());
     Some(ReplyAddress { addr, port, node })
 }
@@ -109,14 +109,14 @@ pub(crate) fn nack(seq_no: u32) -> Message {
 }
 
 pub(crate) fn suspect(node: &str, incarnation: u32, from: &str) -> Message {
-    Message::Suspect(accusation(node, incarnation, from))
+    Message::Suspect(failure_report(node, incarnation, from))
 }
 
 pub(crate) fn dead(node: &str, incarnation: u32, from: &str) -> Message {
-    Message::Dead(accusation(node, incarnation, from))
+    Message::Dead(failure_report(node, incarnation, from))
 }
 
-fn accusation(node: &str, incarnation: u32, from: &str) -> FailureReport {
+fn failure_report(node: &str, incarnation: u32, from: &str) -> FailureReport {
     FailureReport {
         incarnation,
         node: node.to_owned(),
@@ -175,13 +175,13 @@ pub(crate) fn compound(parts: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Encodes a string in msgpack.
-pub(crate) fn raw(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn msgpack_string(bytes: &[u8]) -> Vec<u8> {
     let length = u16::try_from(bytes.len()).unwrap().to_be_bytes();
     [&[0xda][..], &length, bytes].concat()
 }
 
 /// Encodes a map with these fields. Their values are msgpack; an empty one omits its field.
-pub(crate) fn map(fields: &[(&str, &[u8])]) -> Vec<u8> {
+pub(crate) fn msgpack_map(fields: &[(&str, &[u8])]) -> Vec<u8> {
     let mut out = vec![0x80];
     for (key, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
         out[0] += 1;
@@ -190,14 +190,14 @@ pub(crate) fn map(fields: &[(&str, &[u8])]) -> Vec<u8> {
     out
 }
 
-/// Encodes a message that is a [`map`].
-pub(crate) fn structure(type_id: u8, fields: &[(&str, &[u8])]) -> Vec<u8> {
-    [vec![type_id], map(fields)].concat()
+/// Encodes a message that is a [`msgpack_map`].
+pub(crate) fn message_with_fields(type_id: u8, fields: &[(&str, &[u8])]) -> Vec<u8> {
+    [vec![type_id], msgpack_map(fields)].concat()
 }
 
-/// Encodes a [`map`] that is valid as an announcement and as a table entry, except that `key` has
+/// Encodes a [`msgpack_map`] that is valid as an announcement and as a table entry, except that `key` has
 /// `value`. It has no cluster name.
-pub(crate) fn node_with(key: &str, value: &[u8]) -> Vec<u8> {
+pub(crate) fn node_map_with_field(key: &str, value: &[u8]) -> Vec<u8> {
     let mut fields: Vec<(&str, &[u8])> = vec![
         ("Addr", b"\xa4\x7f\x00\x00\x01"),
         ("Incarnation", b"\x01"),
@@ -210,10 +210,10 @@ pub(crate) fn node_with(key: &str, value: &[u8]) -> Vec<u8> {
     ];
     fields.retain(|field| field.0 != key);
     fields.push((key, value));
-    map(&fields)
+    msgpack_map(&fields)
 }
 
 /// Encodes the head of a state exchange without a cluster name. The arguments are msgpack.
-pub(crate) fn exchange_head(nodes: &[u8], state_bytes: &[u8]) -> Vec<u8> {
-    structure(6, &[("Nodes", nodes), ("UserStateLen", state_bytes)])
+pub(crate) fn push_pull_header(nodes: &[u8], state_bytes: &[u8]) -> Vec<u8> {
+    message_with_fields(6, &[("Nodes", nodes), ("UserStateLen", state_bytes)])
 }

@@ -6,7 +6,7 @@ use crate::support::*;
 #[tokio::test]
 async fn each_invalid_datagram_has_its_own_counter() {
     let wrap = |inner: &[u8]| compound(&[inner]);
-    let deep = structure(0, &[("x", &[0x91; 17])]);
+    let deep = message_with_fields(0, &[("x", &[0x91; 17])]);
     let foreign = encode_message(&Message::Alive(alive(2, 1)), "other");
     let unspecified = alive_at("n", ([0, 0, 0, 0], 1).into(), 1);
     let (a, mut events_rx) = start(loopback("a")).await;
@@ -15,7 +15,7 @@ async fn each_invalid_datagram_has_its_own_counter() {
         ("R1 empty", "framing", &[][..]),
         ("R1 checksum of nothing", "framing", &[12, 0, 0, 0, 0]),
         ("R1 wrong checksum", "framing", &[12, 1, 2, 3, 4, 8, 1]),
-        ("R1 label", "label", &golden("label")),
+        ("R1 label", "label", &golden_bytes("label")),
         ("R4 unknown", "unknown_type", &[99, 0x80]),
         ("R4 misplaced", "unknown_type", &[6, 0x80]),
         ("R4 checksum", "unknown_type", &wrap(&[12, 0, 0, 0, 0, 8])),
@@ -47,14 +47,16 @@ async fn each_invalid_datagram_has_its_own_counter() {
 
 #[tokio::test]
 async fn each_invalid_stream_is_closed_and_counted() {
-    let head = |key, value: &[u8]| structure(6, &[("ClusterName", b"\xa7default"), (key, value)]);
+    let head = |key, value: &[u8]| {
+        message_with_fields(6, &[("ClusterName", b"\xa7default"), (key, value)])
+    };
     let mut incompatible = entry("b", 1, 1);
     incompatible.versions = Versions([1, 5, 2, 2, 5, 5]);
     let (a, _events_rx) = start(loopback("a")).await;
     let rows: &[(&str, &str, &[u8])] = &[
         ("R4", "unknown_type", &[3]),
         ("R4 HTTP", "unknown_type", b"GET / HTTP/1.1\r\n\r\n"),
-        ("R5", "empty_message", &golden("compress-nothing")),
+        ("R5", "empty_message", &golden_bytes("compress-nothing")),
         ("R8", "compression", b"\x09\x81\xa3Buf\xa0"),
         ("R10", "msgpack", &[6, 0xc0]),
         ("R10 gigabytes", "stream", b"\x00\x81\xdb\xff\xff\xff\xff"),
@@ -63,8 +65,8 @@ async fn each_invalid_stream_is_closed_and_counted() {
         ("R19 count", "stream", &head("Nodes", b"\xce\0\x01\0\x01")),
         ("R19", "stream", &head("UserStateLen", b"\xce\x01@\0\x01")),
         ("R21", "merge", &exchange(false, vec![incompatible], "")),
-        ("R22", "stream_refused", &golden("stream-error")),
-        ("unsolicited ack", "stream_unexpected", &golden("ack")),
+        ("R22", "stream_refused", &golden_bytes("stream-error")),
+        ("unsolicited ack", "stream_unexpected", &golden_bytes("ack")),
     ];
     for &(row, kind, request) in rows {
         let mut expected = a.stats().malformed;

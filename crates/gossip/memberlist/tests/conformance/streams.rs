@@ -74,7 +74,7 @@ async fn another_cluster_gets_no_reply_and_is_not_merged() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let foreign = table(true, vec![entry("b", 1, 1)], "foreign");
     let named = encode_stream(&StreamMessage::PushPull(foreign), "other", true);
-    let nameless = exchange_head(b"\x00", b"\x00");
+    let nameless = push_pull_header(b"\x00", b"\x00");
     for request in [&named, &nameless] {
         assert_eq!(ask(1, &a, request).await, b"");
     }
@@ -162,7 +162,7 @@ async fn stream_ping_is_answered_for_own_or_empty_name() {
         let (a, _events_rx) = start_a(|config| config.compression = compression).await;
         for (name, answered) in [("a", true), ("", true), ("b", false)] {
             for compressed in [false, true] {
-                let request = StreamMessage::Ping(probe(42, name));
+                let request = StreamMessage::Ping(ping_body(42, name));
                 // The cluster name does not matter.
                 let request = encode_stream(&request, "other", compressed);
                 let reply = ask(1, &a, &request).await;
@@ -213,7 +213,7 @@ async fn message_by_stream_is_delivered_whole_or_not_at_all() {
     let (a, mut events_rx) = start(loopback("a")).await;
     let user =
         |content: &'static str| encode_stream(&StreamMessage::User(content.into()), "", false);
-    let long = structure(8, &[("UserMsgLen", b"\xce\x00\x10\x00\x01")]);
+    let long = message_with_fields(8, &[("UserMsgLen", b"\xce\x00\x10\x00\x01")]);
     let short = user("short");
     for request in [&user("")[..], &long, &short[..short.len() - 1]] {
         assert_eq!(ask_and_close(&a, request).await, b"");
@@ -247,7 +247,7 @@ async fn empty_and_unknown_messages_get_no_reply() {
 async fn table_without_a_cluster_name_is_accepted_if_configured() {
     let (a, mut events_rx) = start_a(|config| config.accept_missing_cluster_name = true).await;
     // As HashiCorp's library writes it, with signed integers.
-    let head = exchange_head(b"\x00", b"\xd1\x00\x05");
+    let head = push_pull_header(b"\x00", b"\xd1\x00\x05");
     read_table(&ask(1, &a, &[&head[..], b"state"].concat()).await);
     assert_eq!(next_state(&mut events_rx).await, ("state".into(), false));
 }

@@ -30,7 +30,7 @@ async fn slow_senders_are_closed_at_the_deadline() {
     let begun = Instant::now();
     // The last sender's message is too long to be decoded inline.
     let compressed = [&b"\x09\x81\xa3Buf\xda\xff\xff"[..], &[0; 1000]].concat();
-    let entries = structure(
+    let entries = message_with_fields(
         6,
         &[("ClusterName", b"\xa7default"), ("Nodes", b"\xcd\x10\x00")],
     );
@@ -164,9 +164,10 @@ async fn member_answers_again_after_a_flood_of_connections() {
 #[tokio::test]
 async fn invalid_entries_of_a_table_are_skipped_and_counted() {
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
-    let head = structure(6, &[("ClusterName", b"\xa7default"), ("Nodes", b"\x03")]);
-    let [unnamed, valid] = [&b""[..], b"valid"].map(|name| node_with("Name", &raw(name)));
-    let request = [head, unnamed, valid, node_with("State", b"\x09")].concat();
+    let head = message_with_fields(6, &[("ClusterName", b"\xa7default"), ("Nodes", b"\x03")]);
+    let [unnamed, valid] =
+        [&b""[..], b"valid"].map(|name| node_map_with_field("Name", &msgpack_string(name)));
+    let request = [head, unnamed, valid, node_map_with_field("State", b"\x09")].concat();
     for round in 1..=2 {
         assert_ne!(ask(2, &a, &request).await, b"");
         until("skipped", || a.stats().entries_skipped == 2 * round).await;
@@ -215,7 +216,7 @@ async fn traffic_from_outside_the_allowed_networks_is_dropped() {
         send(&outsider, &a, datagram).await;
     }
     let table = exchange(false, vec![entry("phantom", 1, 1)], "foreign");
-    for request in [table, golden("stream-user")] {
+    for request in [table, golden_bytes("stream-user")] {
         assert_eq!(ask(2, &a, &request).await, b"");
     }
     until("datagrams", || a.stats().packets_not_allowed == 3).await;
@@ -241,7 +242,7 @@ async fn join_from_outside_the_allowed_networks_is_closed_without_an_answer() {
     assert!(
         [
             memberlist::JoinErrorKind::Reset,
-            memberlist::JoinErrorKind::NoAnswer
+            memberlist::JoinErrorKind::NoResponse
         ]
         .contains(&error.kind),
         "{error:?}"

@@ -94,7 +94,7 @@ impl Scenario {
         if let Err((invariant, detail)) = run.run_phases() {
             let now = run.network.elapsed();
             if let Some(checker) = run.network.checker_mut() {
-                checker.fail(invariant, now, detail);
+                checker.record_violation(invariant, now, detail);
             }
         }
         Report {

@@ -3,7 +3,7 @@
 //! For any input, an axis has at least two ticks and finite ends, so no position is ever NaN.
 
 /// Maximum number of steps on a linear axis.
-const STEPS_MAX: u32 = 6;
+const LINEAR_AXIS_STEPS_MAX: u32 = 6;
 /// Maximum value on an axis, far beyond any report.
 const VALUE_MAX: f64 = 1e15;
 
@@ -22,7 +22,7 @@ impl Axis {
         let high = clamp_to_axis_range(high);
         let step = (0..)
             .flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)))
-            .find(|step| step * f64::from(STEPS_MAX) >= high)
+            .find(|step| step * f64::from(LINEAR_AXIS_STEPS_MAX) >= high)
             .unwrap_or(high);
         let steps = 0..=(high / step).ceil() as u32;
         Self {

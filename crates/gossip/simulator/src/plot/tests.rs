@@ -218,7 +218,7 @@ fn long_run_is_drawn_with_bounded_points_that_keep_every_peak() {
         .collect();
     report.traffic[54_321].bytes_per_host_per_s.max = 9_876.5;
     let points = downsample_to_peaks(&report.traffic, |load| load.max);
-    assert!(points.len() <= POINTS_MAX, "{}", points.len());
+    assert!(points.len() <= TRAFFIC_LINE_POINTS_MAX, "{}", points.len());
     assert!(points.iter().any(|(_, rate)| *rate == 9_876.5));
     assert_eq!(points.last().unwrap().0, 99_999.0);
     assert!(render_svg(&report).len() < 100_000);

@@ -6,10 +6,10 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use super::{CurvePoint, Quantiles, SlowestChange, Spread};
+use super::{CurvePoint, Quantiles, SlowestChange, SpreadStats};
 
 /// Maximum number of recorded changes, which limits memory to some 40 MB.
-pub(super) const CHANGES_MAX: usize = 4_096;
+pub(super) const RECORDED_CHANGES_MAX: usize = 4_096;
 
 /// Width of the linear buckets in nanoseconds: 0.1 ms, fine enough for the delay of a network.
 const LINEAR_BUCKET_WIDTH_NS: u64 = 100_000;
@@ -20,7 +20,7 @@ const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
 /// Minimum ratio between the times of two curve points, which keeps the curve short. A new point
 /// that is closer than this to the second-to-last point replaces the last one.
-const CURVE_POINT_TIME_RATIO: f64 = 1.02;
+const CURVE_POINT_TIME_RATIO_MIN: f64 = 1.02;
 /// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
 /// share is first reached.
 const CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
@@ -50,11 +50,11 @@ impl SpreadRecorder {
         }
     }
 
-    /// Records a change made at `at` and returns its number; `None` if there are `CHANGES_MAX`
+    /// Records a change made at `at` and returns its number; `None` if there are `RECORDED_CHANGES_MAX`
     /// changes already.
     pub fn record_change(&mut self, at: Duration) -> Option<usize> {
         let number = self.changes.len();
-        (number < CHANGES_MAX).then(|| {
+        (number < RECORDED_CHANGES_MAX).then(|| {
             self.changes.push((at, DelayHistogram::default()));
             number
         })
@@ -77,7 +77,7 @@ impl SpreadRecorder {
     }
 
     /// Returns the spread of the recorded changes; `None` if there are none.
-    pub fn spread(&self) -> Option<Spread> {
+    pub fn spread(&self) -> Option<SpreadStats> {
         let slowest_change = self.slowest_change()?;
         let pairs = self.hosts_to_reach * self.changes.len() as u64;
         let mut everywhere_ns: Vec<u64> = (self.changes.iter())
@@ -85,7 +85,7 @@ impl SpreadRecorder {
             .map(|(_, delays)| delays.max_ns)
             .collect();
         everywhere_ns.sort_unstable();
-        Some(Spread {
+        Some(SpreadStats {
             changes: self.changes.len(),
             hosts_to_reach: self.hosts_to_reach as usize,
             heard: self.all.count,
@@ -168,7 +168,7 @@ impl DelayHistogram {
             let next = point(self.max_ns.min(BUCKET_EDGES_NS[bucket]), arrived);
             match points.as_mut_slice() {
                 [.., before, last]
-                    if !last_is_mark && next.ms < before.ms * CURVE_POINT_TIME_RATIO =>
+                    if !last_is_mark && next.ms < before.ms * CURVE_POINT_TIME_RATIO_MIN =>
                 {
                     *last = next;
                 }

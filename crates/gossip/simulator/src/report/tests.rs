@@ -3,7 +3,7 @@
 use expect_test::expect;
 use proptest::prelude::*;
 
-use super::{spread::CHANGES_MAX, *};
+use super::{spread::RECORDED_CHANGES_MAX, *};
 
 /// A complete report, similar to that of a run with a thousand hosts.
 pub(crate) fn sample() -> Report {
@@ -177,7 +177,7 @@ fn more_arrivals_than_hosts_are_a_miscount() {
 #[test]
 fn changes_are_bounded() {
     let mut recorder = SpreadRecorder::new(1);
-    for change in 0..CHANGES_MAX {
+    for change in 0..RECORDED_CHANGES_MAX {
         assert_eq!(recorder.record_change(MS), Some(change));
     }
     assert_eq!(recorder.record_change(MS), None);

@@ -141,7 +141,7 @@ impl Tasks {
         self.current_until = now(machines) + CURRENT_FOR;
         if self
             .choice
-            .should_keep(source, self.candidates(machines), rng)
+            .should_keep_source(source, self.candidates(machines), rng)
         {
             self.source = Some(source);
         }

@@ -189,8 +189,8 @@ impl LockSimulation {
         let services = names.enumerate().map(|(number, name)| {
             let mut service = initial_instance(id, number, epoch);
             service.name = name.to_owned();
-            service.traits.set_project("db");
-            service.traits.set_has_data();
+            service.tags.set_project("db");
+            service.tags.set_has_data();
             service
         });
         self.machines

@@ -14,7 +14,7 @@ use super::SECOND;
 use crate::{
     host::{HostSettings, SimulatedHost, WallClock},
     simulated_cluster::{host_name, initial_instance},
-    watch::SpreadWatch,
+    watch::SpreadTracker,
 };
 
 pub(super) struct Machines {
@@ -39,7 +39,7 @@ impl Machines {
             ..Faults::default()
         });
         for id in 0..count {
-            let mut config = Network::config(host_name(id), id);
+            let mut config = Network::default_host_config(host_name(id), id);
             config.membership = has_identities.then_some(member_meta::MEMBERSHIP_CODEC);
             config.lazy_push = Some(member_meta::is_agent);
             config.compression = false;
@@ -86,7 +86,7 @@ impl Machines {
         config.meta = meta.encode().unwrap();
         config.outsiders.clone_from(&members.outsiders);
         let clock = self.clock;
-        let watch = Rc::new(RefCell::new(SpreadWatch::new(1)));
+        let watch = Rc::new(RefCell::new(SpreadTracker::new(1)));
         let settings = HostSettings {
             id,
             clock,

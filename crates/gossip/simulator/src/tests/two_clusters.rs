@@ -170,14 +170,14 @@ impl Site {
             };
             let expected: BTreeSet<String> = peers().map(|(other, _)| host_name(other)).collect();
             let view = self.machines.view(id).unwrap();
-            let has_identity = node.cluster().is_some() == node.config().membership.is_some();
+            let has_identity = node.cluster_id().is_some() == node.config().membership.is_some();
             if !has_identity
                 || view.iter().any(|names| *names != expected)
-                || peers().any(|(_, peer)| peer.cluster() != node.cluster())
+                || peers().any(|(_, peer)| peer.cluster_id() != node.cluster_id())
             {
                 return Err(format!(
                     "not whole: host {id} of {:?} lists {view:?}",
-                    node.cluster()
+                    node.cluster_id()
                 ));
             }
         }

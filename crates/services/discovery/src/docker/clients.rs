@@ -14,7 +14,7 @@ use super::{
 use net::{container_sockets::find_process, resolver::Resolver};
 
 /// Maximum number of containers in a listing. Each needs an inspection.
-const CLIENTS_MAX: usize = 32;
+const LISTED_CONTAINERS_MAX: usize = 32;
 
 /// Whether a container has a network route to the address on which this host's proxy listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,16 +53,20 @@ pub struct ClientContainer {
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: RouteToBindAddress,
+    wanted_route: RouteToBindAddress,
     timeout: Duration,
 ) -> Result<Vec<ClientContainer>, EngineError> {
-    with_timeout(timeout, list_client_containers(endpoint, bind_ip, gateway)).await
+    with_timeout(
+        timeout,
+        list_client_containers(endpoint, bind_ip, wanted_route),
+    )
+    .await
 }
 
 async fn list_client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: RouteToBindAddress,
+    wanted_route: RouteToBindAddress,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
     client.negotiate_api_version().await?;
@@ -76,11 +80,11 @@ async fn list_client_containers(
         container.is_running()
             && container.addresses().next().is_some()
             && container.networks().all(|(name, _)| bridges.contains(name))
-            && container.has_route_to(bind_ip) == (gateway == RouteToBindAddress::Present)
+            && container.has_route_to(bind_ip) == (wanted_route == RouteToBindAddress::Present)
     };
     let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
-    for container in listed.iter().filter(is_wanted).take(CLIENTS_MAX) {
+    for container in listed.iter().filter(is_wanted).take(LISTED_CONTAINERS_MAX) {
         let inspected = client.try_inspect(&container.id).await.unwrap_or_default();
         clients.push(ClientContainer {
             id: container.id.clone(),

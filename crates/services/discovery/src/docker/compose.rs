@@ -25,8 +25,8 @@ const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 pub(super) const CONTAINER_NUMBER_LABEL: &str = "com.docker.compose.container-number";
 /// Maximum number of project names in one problem message, and the maximum length of each name in
 /// characters.
-const NAMED_PROJECTS_MAX: usize = 4;
-const PROJECT_CHARS_MAX: usize = 64;
+const PROJECTS_IN_MESSAGE_MAX: usize = 4;
+const SHOWN_PROJECT_NAME_CHARS_MAX: usize = 64;
 
 /// Compose's label that is `True` for containers of `docker compose run`, `False` for those of
 /// `up`.
@@ -50,7 +50,7 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
 
 /// Returns a copy of a `docker compose run` container, relabelled so that it is reachable by its
 /// service's name but not through a ServicePort.
-pub(super) fn as_name_only_instance(container: &Container) -> Container {
+pub(super) fn relabel_one_off_as_instance(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
         if label == ONE_OFF_LABEL || label.starts_with(SERVICE_PORT_LABEL_PREFIX) {
@@ -110,15 +110,15 @@ pub(super) fn shared_service_warnings<'a>(
     services.retain(|_, projects| projects.len() > 1);
     let warning = |(service, projects): (&str, BTreeSet<&str>)| {
         let quoted = |project: &&str| {
-            let start: String = project.chars().take(PROJECT_CHARS_MAX).collect();
+            let start: String = project.chars().take(SHOWN_PROJECT_NAME_CHARS_MAX).collect();
             format!("{start:?}")
         };
         let mut names: Vec<String> = projects
             .iter()
-            .take(NAMED_PROJECTS_MAX)
+            .take(PROJECTS_IN_MESSAGE_MAX)
             .map(quoted)
             .collect();
-        names.extend((projects.len() > NAMED_PROJECTS_MAX).then(|| "others".to_owned()));
+        names.extend((projects.len() > PROJECTS_IN_MESSAGE_MAX).then(|| "others".to_owned()));
         let what = format!("service {service:?} has containers of several Compose projects");
         Problem::warning("docker", what)
             .about(service)
@@ -172,7 +172,7 @@ mod tests {
         assert!(!has_alias(["shop-web-run-1", "0a1b"]));
         assert!(!has_alias(["web", "web.shop.stand-in"]));
         assert!(
-            as_name_only_instance(&container)
+            relabel_one_off_as_instance(&container)
                 .labels()
                 .eq([(SERVICE_LABEL, "web")])
         );

@@ -72,16 +72,20 @@ impl ContainerCorrection {
             if let Some(mut instance) = mapped.instance {
                 instance.engine_health = health.cloned();
                 let rules = context.rules;
-                let remarks =
+                let diagnostics =
                     (rules.check_diagnostics)(&instance, context.advertise_ip, rules.bind_ip);
-                mapped.warnings.extend(remarks);
+                mapped.warnings.extend(diagnostics);
             }
-            let is_open =
-                |remark: &Diagnostic| remark.edits.iter().any(|edit| !correction.contains(edit));
-            let Some(remark) = mapped.warnings.into_iter().find(is_open) else {
+            let is_open = |diagnostic: &Diagnostic| {
+                diagnostic
+                    .edits
+                    .iter()
+                    .any(|edit| !correction.contains(edit))
+            };
+            let Some(diagnostic) = mapped.warnings.into_iter().find(is_open) else {
                 break;
             };
-            edits = remark.edits;
+            edits = diagnostic.edits;
         }
         let labels = &mut correction.labels;
         labels.retain(|label, value| container.label(label) != value.as_deref());

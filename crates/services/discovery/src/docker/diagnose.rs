@@ -74,21 +74,21 @@ pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
             "it is a stand-in for {service}, and only forwards connections to it"
         ));
         problem.fix("to start the service, place it on a host, and deploy the project again")
-    } else if labels::is_hidden(container) {
+    } else if labels::is_hidden_from_discovery(container) {
         let problem = problem.because("its label SidecarDiscover=false hides it");
         problem.fix("recreate the container without the label")
     } else if container.is_paused() {
         problem
             .because("it is paused")
-            .run(format!("docker unpause {name}"))
+            .with_command(format!("docker unpause {name}"))
     } else if container.is_restarting() {
         let problem = problem.because(format!("it keeps exiting and restarting: {state}"));
-        problem.run(format!("docker logs {name}"))
+        problem.with_command(format!("docker logs {name}"))
     } else if !container.is_running() {
         let problem = problem.because(format!("it is not running: {state}"));
         problem
             .fix(format!("read docker logs {name}, then start it"))
-            .run(format!("docker start {name}"))
+            .with_command(format!("docker start {name}"))
     } else {
         return None;
     })

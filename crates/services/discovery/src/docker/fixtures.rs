@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use docker::{Container, parse_listing};
 use serde_json::Value;
 
-use super::{LabelRules, ServiceNaming, labels::MappingContext};
+use super::{LabelValidationRules, ServiceNaming, labels::MappingContext};
 
 /// Parses a listing in which all containers are valid.
 pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
@@ -22,7 +22,7 @@ pub(super) fn parse(container: Value) -> Container {
 /// Default settings of the host `node-a` at 10.20.0.11, with a gossip key.
 pub(super) fn context() -> MappingContext<'static> {
     static NAMING: LazyLock<ServiceNaming> = LazyLock::new(ServiceNaming::default);
-    static RULES: LazyLock<LabelRules> = LazyLock::new(LabelRules::default);
+    static RULES: LazyLock<LabelValidationRules> = LazyLock::new(LabelValidationRules::default);
     MappingContext {
         hostname: "node-a",
         advertise_ip: [10, 20, 0, 11].into(),

@@ -9,7 +9,7 @@ use super::{compose, labels, project};
 /// Maximum number of services whose images are listed. Each image needs an inspection.
 const INSPECTED_SERVICES_MAX: usize = 128;
 /// Maximum number of digests of an image.
-const DIGESTS_MAX: usize = 4;
+const DIGESTS_PER_IMAGE_MAX: usize = 4;
 
 /// The image of a service's newest container on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
         let mut digests = image
             .and_then(|image| image.repo_digests)
             .unwrap_or_default();
-        digests.truncate(DIGESTS_MAX);
+        digests.truncate(DIGESTS_PER_IMAGE_MAX);
         images.push(ServiceImage {
             service: project::qualified_name(container)
                 .unwrap_or_default()
@@ -70,7 +70,7 @@ fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
     for container in containers {
         let is_instance = !container.is_stopped()
             && !compose::is_one_off(container)
-            && !labels::is_hidden(container);
+            && !labels::is_hidden_from_discovery(container);
         if !is_instance
             || container.image_id.is_none()
             || compose::compose_project_name(container).is_none()

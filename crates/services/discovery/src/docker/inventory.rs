@@ -15,7 +15,7 @@ use super::{
 use crate::parse_bool;
 
 /// Maximum number of containers, and of volumes, in one host's inventory.
-const ENTRIES_MAX: usize = 256;
+const INVENTORY_ENTRIES_MAX: usize = 256;
 
 /// The containers and volumes of one Compose project, on all hosts of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -36,8 +36,8 @@ impl Inventories {
     /// Adds a host's inventory, or records the host as unanswered if `answer` is `None`. The hosts
     /// stay sorted by name, so that a command's output does not depend on the order of the
     /// responses.
-    pub fn add_response(&mut self, host: String, answer: Option<Inventory>) {
-        match answer {
+    pub fn add_response(&mut self, host: String, response: Option<Inventory>) {
+        match response {
             Some(inventory) => {
                 let place = self.hosts.partition_point(|other| other.host < host);
                 self.hosts.insert(place, Inventory { host, ..inventory });
@@ -79,7 +79,7 @@ pub async fn take_inventory(
     let mut inventory = Inventory::default();
     let mut containers = client.list_labelled(&label).await?;
     containers.retain(may_have_data);
-    containers.truncate(ENTRIES_MAX);
+    containers.truncate(INVENTORY_ENTRIES_MAX);
     for container in &containers {
         let last_run = match client.inspect(&container.id).await {
             Err(EngineError::NotFound { .. }) => None,
@@ -95,11 +95,11 @@ pub async fn take_inventory(
     if let Some(stored) = StoredPlacement::latest_by_project(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
-        inventory.chosen = body.local.into_iter().take(ENTRIES_MAX).collect();
+        inventory.chosen = body.local.into_iter().take(INVENTORY_ENTRIES_MAX).collect();
     } else {
         let volumes = client.volumes(&[Filter::Label(&label)]).await?;
         let names = volumes.into_iter().map(|volume| volume.name);
-        inventory.volumes = names.take(ENTRIES_MAX).collect();
+        inventory.volumes = names.take(INVENTORY_ENTRIES_MAX).collect();
     }
     Ok(inventory)
 }
@@ -113,7 +113,7 @@ pub async fn daemon_identity(
     resolver: &Resolver,
 ) -> Result<Vec<String>, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
-    Ok(client.info().await?.identifying_values())
+    Ok(client.info().await?.into_identity_fields())
 }
 
 fn may_have_data(container: &Container) -> bool {

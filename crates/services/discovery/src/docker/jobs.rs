@@ -23,12 +23,12 @@ use super::{
 use net::resolver::Resolver;
 
 /// Delay before retrying after a Docker API error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval while a job is running. Docker may still list a container as running after its
 /// exit event.
-const LISTING_INTERVAL: Duration = Duration::from_secs(1);
+const RUNNING_JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of jobs, those that are not running are forgotten.
-const JOBS_MAX: usize = 1024;
+const TRACKED_JOBS_MAX: usize = 1024;
 
 /// The state of this host's Compose jobs (services that run to completion).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub(crate) async fn watch_jobs(
         let Err(error) = follow_events(&mut client, &jobs_tx).await;
         tracing::debug!(%error, "cannot follow the containers of jobs");
         jobs_tx.send_if_modified(|jobs| std::mem::take(&mut jobs.is_current));
-        sleep(RETRY_DELAY).await;
+        sleep(DOCKER_API_RETRY_DELAY).await;
     }
 }
 
@@ -85,7 +85,7 @@ async fn follow_events(
     jobs_tx: &watch::Sender<Jobs>,
 ) -> Result<Infallible, EngineError> {
     client.negotiate_api_version().await?;
-    let mut events = client.events_of_labelled(SERVICE_NAME_LABEL).await?;
+    let mut events = client.watch_events_by_label(SERVICE_NAME_LABEL).await?;
     let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
         let listing = client.list_labelled(SERVICE_NAME_LABEL).await;
@@ -107,7 +107,7 @@ async fn follow_events(
         };
         jobs_tx.send_modify(|jobs| jobs.update(&listed, started));
         action = match listed.values().any(|container| container.is_running) {
-            true => match timeout(LISTING_INTERVAL, events.next()).await {
+            true => match timeout(RUNNING_JOB_POLL_INTERVAL, events.next()).await {
                 Ok(event) => event?.action,
                 Err(_) => EventAction::Other,
             },
@@ -120,13 +120,14 @@ async fn follow_events(
 /// recognised as hidden containers that another container depends on, according to Compose's
 /// labels.
 fn job_containers(containers: &[Container]) -> JobContainers {
-    let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::required_jobs));
+    let required = BTreeSet::from_iter(containers.iter().flat_map(compose::required_jobs));
     let describe = |container: &Container| {
         let (job, label) = (
             project::qualified_name(container)?,
             container.label(JOB_LABEL),
         );
-        let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
+        let is_job = label.is_some()
+            || (labels::is_hidden_from_discovery(container) && required.contains(job));
         // Do not count a stopped `docker compose run` container as lacking a lock container:
         // `docker compose up` would never replace it.
         let is_left_behind = compose::is_one_off(container) && container.is_stopped();
@@ -154,7 +155,7 @@ impl Jobs {
             .values()
             .filter(|container| !container.has_lock_container);
         self.without_lock = without_lock.map(job).collect();
-        if self.by_name.len() > JOBS_MAX {
+        if self.by_name.len() > TRACKED_JOBS_MAX {
             self.by_name.retain(|_, job| job.is_running);
         }
         for job in self.by_name.values_mut() {

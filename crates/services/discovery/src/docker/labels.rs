@@ -71,7 +71,7 @@ const KNOWN_LABELS: [&str; 22] = [
     project::JOB_LABEL,
     project::DATA_LABEL,
     project::INGRESS_LABEL,
-    project::DIRECT_LABEL,
+    project::CALLED_DIRECTLY_LABEL,
     balancing::STICKY_LABEL,
     balancing::BACKUP_LABEL,
     balancing::ON_UNHEALTHY_LABEL,
@@ -88,13 +88,13 @@ const NO_NETWORK: &str = "none";
 /// Maximum length of a health check label's value, in bytes.
 const CHECK_LABEL_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of warnings about one container, which may have thousands of labels.
-const WARNINGS_MAX: usize = 32;
+const WARNINGS_PER_CONTAINER_MAX: usize = 32;
 /// Maximum length of a label's value in messages, in characters.
-const VALUE_CHARS_MAX: usize = 200;
+const SHOWN_VALUE_CHARS_MAX: usize = 200;
 
 /// Inputs to label validation that other parts of the agent provide.
 #[derive(Debug, Clone)]
-pub struct LabelRules {
+pub struct LabelValidationRules {
     /// Ports of the agent itself, which cannot be ServicePorts.
     pub agent_ports: Vec<u16>,
     /// The IP address on which this host's proxy listens for ServicePorts.
@@ -104,7 +104,7 @@ pub struct LabelRules {
 }
 
 #[cfg(test)]
-impl Default for LabelRules {
+impl Default for LabelValidationRules {
     fn default() -> Self {
         Self {
             agent_ports: vec![7777],
@@ -124,7 +124,7 @@ pub(super) struct MappingContext<'a> {
     /// How a container's service name is derived.
     pub(super) naming: &'a ServiceNaming,
     /// Agent settings against which labels are validated.
-    pub(super) rules: &'a LabelRules,
+    pub(super) rules: &'a LabelValidationRules,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub(super) has_gossip_key: bool,
     /// Address of the container's private ports; `None` means the container's first address.
@@ -155,7 +155,7 @@ pub(super) fn is_label_exposed_by_api(label: &str) -> bool {
 pub(super) fn redacted_excerpt(value: &str) -> String {
     let parts: Vec<String> = value.split(' ').map(without_credentials).collect();
     let text = parts.join(" ").replace(char::is_control, " ");
-    text.chars().take(VALUE_CHARS_MAX).collect()
+    text.chars().take(SHOWN_VALUE_CHARS_MAX).collect()
 }
 
 /// Builds the diagnostic for a label that is ignored. The suggested fix removes the label.
@@ -177,8 +177,8 @@ pub(super) fn has_network_label(container: &Container) -> bool {
 /// container has no `SidecarNetwork` label.
 fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {
-        listed.private() == port
-            && listed.public().is_some()
+        listed.container_port() == port
+            && listed.host_port().is_some()
             && Protocol::parse(listed.kind()).is_some()
     };
     !has_network_label(container) && !container.ports().iter().any(is_published)
@@ -186,7 +186,7 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
 
 /// Whether the container is excluded from discovery: it has `SidecarDiscover=false`, or is a
 /// one-off Compose container.
-pub(super) fn is_hidden(container: &Container) -> bool {
+pub(super) fn is_hidden_from_discovery(container: &Container) -> bool {
     container.label(DISCOVER_LABEL).and_then(parse_bool) == Some(false)
         || compose::is_one_off(container)
 }
@@ -218,7 +218,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     let mut warnings = Vec::new();
     // A restarting container has no ports to map. The Docker watcher announces it as crashed
     // instead.
-    if is_hidden(container) || container.is_restarting() {
+    if is_hidden_from_discovery(container) || container.is_restarting() {
         return MappedContainer {
             instance: None,
             warnings,
@@ -226,7 +226,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     }
     // Collect warnings in the order in which they should be fixed: each fix may resolve later
     // warnings.
-    warnings.extend(misspelt_label_diagnostics(container, context).take(WARNINGS_MAX));
+    warnings
+        .extend(misspelt_label_diagnostics(container, context).take(WARNINGS_PER_CONTAINER_MAX));
     let mut ports = ports::collect_public_ports(container, context.advertise_ip, &mut warnings);
     // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
     // gossip key.
@@ -234,12 +235,13 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         ports.add_tunnels_to_loopback();
     }
     ports.add_private(container, context);
-    warnings.extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_MAX));
+    warnings
+        .extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_PER_CONTAINER_MAX));
     let mut service = build_service(container, context, ports.announced, &mut warnings);
     add_label_diagnostics(container, context, &service.name, &mut warnings);
     let check = parse_check_spec(container, &mut warnings);
-    if service.traits.is_in_project() && has_only_docker_healthcheck(container) {
-        service.traits.set_fallback();
+    if service.tags.is_in_project() && has_only_docker_healthcheck(container) {
+        service.tags.set_fallback();
     }
     let listener = event_listener_url(container, &service, &mut warnings);
     // A rejected container keeps its other warnings, so that one correction can fix them all.
@@ -254,10 +256,10 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         }),
         listener,
         bindings: ports.bindings,
-        container_ports: tcp_ports.map(PublishedPort::private).collect(),
+        container_ports: tcp_ports.map(PublishedPort::container_port).collect(),
         sockets: Vec::new(),
         written_ports: None,
-        own_network: own_network(container, context.advertise_ip),
+        own_network: own_network_info(container, context.advertise_ip),
         is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
@@ -268,7 +270,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     });
     // Put the rejection first, so that it survives truncation.
     warnings.splice(0..0, refused);
-    warnings.truncate(WARNINGS_MAX);
+    warnings.truncate(WARNINGS_PER_CONTAINER_MAX);
     MappedContainer { instance, warnings }
 }
 
@@ -279,7 +281,7 @@ fn build_service(
     ports: Vec<Port>,
     warnings: &mut Vec<Diagnostic>,
 ) -> Service {
-    let traits = project::record_tags(container, &ports);
+    let tags = project::service_record_tags(container, &ports);
     let mut service = Service {
         id: short_id(&container.id).to_owned(),
         name: context.naming.service_name(container).to_owned(),
@@ -292,7 +294,7 @@ fn build_service(
         status: Status::Unknown,
         weight: parse_weight(container, warnings),
         locality: parse_locality(container, warnings),
-        traits,
+        tags,
     };
     // `Locality=any` is the default and is not stored as a policy. But if a port is published on a
     // loopback address, callers prefer the instance on their own host unless the user explicitly
@@ -300,7 +302,7 @@ fn build_service(
     let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
-        service.traits.set_any_locality();
+        service.tags.set_any_locality();
     }
     warnings.extend(balancing::apply_settings(&mut service, |label| {
         container.label(label)
@@ -342,12 +344,12 @@ fn rejection_diagnostic(
     naming: &ServiceNaming,
     service: &Service,
 ) -> Option<Diagnostic> {
-    let remark = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
+    let diagnostic = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
     // Suggest the container's name as the service name, unless the proxy mode is unknown: renaming
     // would not fix that.
     Some(match naming.label().filter(|_| service.mode().is_some()) {
-        Some(label) => remark.set_label(label, container.display_name()),
-        None => remark,
+        Some(label) => diagnostic.set_label(label, container.display_name()),
+        None => diagnostic,
     })
 }
 
@@ -374,10 +376,10 @@ fn name_diagnostic(
 
 /// Describes the container's own network namespace. `None` if it shares the network of the host or
 /// of a containerised agent.
-fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerNetworkInfo> {
+fn own_network_info(container: &Container, advertise_ip: IpAddr) -> Option<ContainerNetworkInfo> {
     let addresses: Vec<IpAddr> = container.addresses().collect();
     let ports = container.ports().iter();
-    let mut published: Vec<u16> = ports.filter_map(PublishedPort::public).collect();
+    let mut published: Vec<u16> = ports.filter_map(PublishedPort::host_port).collect();
     published.sort_unstable();
     // Rootless Podman lists no addresses, so also look at the ports: a container that publishes a
     // port must have its own network.
@@ -463,7 +465,8 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
             headers.push((name.to_owned(), value));
         }
     }
-    let labelled = read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalised_kind);
+    let labelled =
+        read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalise_check_kind);
     let follows_engine =
         project::qualified_name(container).is_some() && container.health().is_some();
     CheckSpec {
@@ -479,7 +482,7 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
 
 /// Normalises the spelling of [`DOCKER_CHECK_KIND`]. The watcher compares against that constant to
 /// decide whether to fetch Docker's health result.
-fn normalised_kind(kind: String) -> String {
+fn normalise_check_kind(kind: String) -> String {
     if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK_KIND) {
         DOCKER_CHECK_KIND.to_owned()
     } else {
@@ -555,17 +558,17 @@ fn misspelt_label_diagnostics(
     });
     labels.filter_map(move |(label, value)| {
         let meant = typos::suggest_label(label, context.naming.label(), &KNOWN_LABELS, &open)?;
-        let remark = Diagnostic::new(format!(
+        let diagnostic = Diagnostic::new(format!(
             "unknown label {label}={}; did you mean {meant}?",
             redacted_excerpt(value)
         ));
         Some(match meant.split(' ').next() {
             // The suggestion has no concrete port, so no fix can be offered.
-            Some(first) if first.ends_with(',') => remark,
+            Some(first) if first.ends_with(',') => diagnostic,
             Some(first) if container.label(first).is_none() => {
-                remark.remove_label(label).set_label(first, value)
+                diagnostic.remove_label(label).set_label(first, value)
             }
-            _ => remark.remove_label(label),
+            _ => diagnostic.remove_label(label),
         })
     })
 }

@@ -69,7 +69,7 @@ pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
     clients::{ClientContainer, RouteToBindAddress, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
-    labels::LabelRules,
+    labels::LabelValidationRules,
     names::ServiceNaming,
 };
 use super::{DiscoveryStatus, SourceSender};
@@ -82,7 +82,7 @@ pub struct DockerConfig {
     /// How a container's service name is derived.
     pub naming: ServiceNaming,
     /// Agent settings against which labels are validated.
-    pub rules: LabelRules,
+    pub rules: LabelValidationRules,
     /// How long instances stay announced while the daemon is unreachable; `None` means forever.
     pub hold: Option<Duration>,
     /// This host's name in service records.

@@ -2,7 +2,7 @@
 //!
 //! No event reports a new port, so the container is polled. A poll reads the container's socket
 //! counters, and only reads the expensive socket tables if the counters changed. The counters stay
-//! equal if one port closes and another opens. Connection tests and [`ForcedReadSchedule`] cover
+//! equal if one port closes and another opens. Connection tests and [`ForcedSocketReadSchedule`] cover
 //! this case.
 //!
 //! A port that is only observed never displaces a port that the container exposes or publishes.
@@ -19,17 +19,17 @@ use tokio::time::Instant;
 use super::project::NAMED_PORTS_MAX;
 
 /// How long a new container is polled at the short interval.
-const START_PERIOD: Duration = Duration::from_secs(60);
-/// Polling intervals during and after [`START_PERIOD`]. They are chosen so that a newly opened port
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(60);
+/// Polling intervals during and after [`FAST_POLL_PERIOD`]. They are chosen so that a newly opened port
 /// gets traffic within 1 s and 10 s respectively.
-const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`ForcedReadSchedule`]) for new containers and for all others.
+/// Intervals between forced reads ([`ForcedSocketReadSchedule`]) for new containers and for all others.
 /// One read takes up to 7 ms.
-const START_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
+const FAST_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
 const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
-const EXIT_EVENT_DELAY: Duration = Duration::from_secs(3);
+const EXIT_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to search for the processes of a container that the agent cannot see.
 const PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
@@ -84,17 +84,17 @@ pub(super) struct SocketObserver {
 /// Round-robin schedule of forced socket table reads, which happen even if the counters are
 /// unchanged. Their rate does not depend on the number of containers.
 #[derive(Debug, Default)]
-pub(super) struct ForcedReadSchedule {
+pub(super) struct ForcedSocketReadSchedule {
     /// When the next forced read is due, for new containers and for all others.
     next_for_new: Option<Instant>,
     next_for_others: Option<Instant>,
 }
 
-impl ForcedReadSchedule {
+impl ForcedSocketReadSchedule {
     /// Assigns each forced read that is due to the container that was read least recently.
     pub(super) fn assign_due_reads(&mut self, observations: &mut [SocketObserver], now: Instant) {
-        for (next, pause, is_new) in [
-            (&mut self.next_for_new, START_FORCED_READ_INTERVAL, true),
+        for (next, interval, is_new) in [
+            (&mut self.next_for_new, FAST_FORCED_READ_INTERVAL, true),
             (&mut self.next_for_others, FORCED_READ_INTERVAL, false),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
@@ -104,7 +104,7 @@ impl ForcedReadSchedule {
                 && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
             {
                 oldest.invalidate(now);
-                *next = Some(now + pause);
+                *next = Some(now + interval);
             }
         }
     }
@@ -122,7 +122,7 @@ impl SocketObserver {
             listeners: Vec::new(),
             has_listened: false,
             process: process.map(ContainerProcess),
-            starting_until: if is_new { now + START_PERIOD } else { now },
+            starting_until: if is_new { now + FAST_POLL_PERIOD } else { now },
             counts: None,
             ports: Vec::new(),
             unconfirmed: Vec::new(),
@@ -145,7 +145,7 @@ impl SocketObserver {
     /// Polls the container's sockets. Blocks. If they cannot be read, the known ports are kept.
     pub(super) fn poll(&mut self, now: Instant) {
         let interval = if now < self.starting_until {
-            START_POLL_INTERVAL
+            FAST_POLL_INTERVAL
         } else {
             POLL_INTERVAL
         };
@@ -188,16 +188,16 @@ impl SocketObserver {
             // Schedule an early poll to confirm new UDP ports, but not twice in a row: a busy DNS
             // resolver always has unconfirmed ports.
             if self.unconfirmed.is_empty() {
-                self.due_at = now + START_POLL_INTERVAL;
+                self.due_at = now + FAST_POLL_INTERVAL;
             }
         }
         let closed = self.ports.iter().filter(|(port, _)| !open.contains(port));
         let closed = closed.map(|(port, closed_at)| (*port, closed_at.or(Some(now))));
-        let room = NAMED_PORTS_MAX.saturating_sub(open.len());
+        let free_slots = NAMED_PORTS_MAX.saturating_sub(open.len());
         self.ports = open
             .iter()
             .map(|port| (*port, None))
-            .chain(closed.take(room))
+            .chain(closed.take(free_slots))
             .collect();
         self.ports.sort_unstable();
         self.unconfirmed = unconfirmed;
@@ -209,7 +209,7 @@ impl SocketObserver {
     fn record_failure(&mut self, now: Instant) {
         self.counts = None;
         (self.visibility, self.due_at) = match self.visibility {
-            ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_DELAY),
+            ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT),
             ProcessVisibility::Lost | ProcessVisibility::Hidden => (
                 ProcessVisibility::Hidden,
                 next_aligned_tick(PROCESS_SEARCH_INTERVAL, now),
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn turns_follow_the_clock_and_not_the_number_of_polls() {
-        let (start, mut turns) = (Instant::now(), ForcedReadSchedule::default());
+        let (start, mut turns) = (Instant::now(), ForcedSocketReadSchedule::default());
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);
@@ -290,7 +290,7 @@ mod tests {
         let mut observation = observed("", "", now);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
         assert_eq!(observation.ports(), []);
-        assert_eq!(observation.due_at, now + START_POLL_INTERVAL);
+        assert_eq!(observation.due_at, now + FAST_POLL_INTERVAL);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
         assert_eq!(observation.ports(), [(53, Udp)]);
     }

@@ -121,10 +121,10 @@ impl StoredPlacement {
         volumes: impl IntoIterator<Item = &'a Volume>,
     ) -> BTreeMap<String, Self> {
         let mut latest = BTreeMap::<String, Self>::new();
-        for choice in volumes.into_iter().filter_map(Self::from_volume) {
-            let known = latest.get(&choice.head.project);
-            if known.is_none_or(|known| known.head.number < choice.head.number) {
-                latest.insert(choice.head.project.clone(), choice);
+        for placement in volumes.into_iter().filter_map(Self::from_volume) {
+            let known = latest.get(&placement.head.project);
+            if known.is_none_or(|known| known.head.number < placement.head.number) {
+                latest.insert(placement.head.project.clone(), placement);
             }
         }
         latest
@@ -198,17 +198,17 @@ impl ComposeProjects {
     /// The list comes from a container label, which is not updated when a service is removed from
     /// the project. With the outdated list, a new host would mistake the project for a different
     /// one.
-    pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Tags) {
-        if let Some(choice) = self.placement_of(container) {
-            traits.retain_project_services(|name| choice.has_data.contains_key(name));
+    pub(super) fn drop_removed_services(&self, container: &Container, tags: &mut Tags) {
+        if let Some(placement) = self.placement_of(container) {
+            tags.retain_project_services(|name| placement.has_data.contains_key(name));
         }
     }
 
     /// Whether the service of a container is one of [`PlacementBody::portless`].
-    pub(super) fn is_portless(&self, container: &Container) -> bool {
+    pub(super) fn is_deployed_without_ports(&self, container: &Container) -> bool {
         let service = container.label(compose::SERVICE_LABEL).unwrap_or_default();
         self.placement_of(container)
-            .is_some_and(|choice| choice.portless.contains(service))
+            .is_some_and(|placement| placement.portless.contains(service))
     }
 
     fn placement_of(&self, container: &Container) -> Option<&PlacementBody> {
@@ -235,13 +235,13 @@ impl ComposeProjects {
         }
         let mut facts = LocalProjects::default();
         for (name, containers) in by_project {
-            let choice = self.placements.get(name);
-            if choice.is_none() && !self.known_multi_host.contains(name) {
+            let placement = self.placements.get(name);
+            if placement.is_none() && !self.known_multi_host.contains(name) {
                 continue;
             }
             let project = MultiHostProject {
-                choice: choice.and_then(|choice| choice.body.as_ref()),
-                is_stored: choice.is_some(),
+                placement: placement.and_then(|placement| placement.body.as_ref()),
+                is_stored: placement.is_some(),
                 with_override: Vec::from_iter(
                     containers
                         .iter()
@@ -250,16 +250,18 @@ impl ComposeProjects {
                 ),
             };
             facts.absent_stand_ins.extend(project.absent_stand_ins());
-            facts.direct.extend(project.direct_services());
+            facts.direct.extend(project.directly_called_services());
             for container in containers {
-                facts.uncovered.extend(project.find_unplaced(container));
-                if let Some((service, known)) = project.pending_service(container) {
+                facts
+                    .uncovered
+                    .extend(project.check_against_placement(container));
+                if let Some((service, known)) = project.service_awaited_by_stand_in(container) {
                     if container.health().is_some() {
                         facts.blocking.insert(service.clone());
                     }
                     if !project
-                        .choice
-                        .is_some_and(|choice| choice.has_explicit_name)
+                        .placement
+                        .is_some_and(|placement| placement.has_explicit_name)
                     {
                         facts.pending.insert(service, known);
                     }
@@ -274,25 +276,30 @@ impl ComposeProjects {
 }
 
 struct MultiHostProject<'a> {
-    choice: Option<&'a PlacementBody>,
+    placement: Option<&'a PlacementBody>,
     /// Whether Docker holds a placement for the project, even one in a newer format.
     is_stored: bool,
     with_override: Vec<&'a Container>,
 }
 
 impl MultiHostProject<'_> {
-    fn find_unplaced(&self, container: &Container) -> Option<(String, UnplacedContainer)> {
+    fn check_against_placement(
+        &self,
+        container: &Container,
+    ) -> Option<(String, UnplacedContainer)> {
         let service = container.label(compose::SERVICE_LABEL)?;
         let in_file = self
-            .choice
-            .and_then(|choice| choice.has_data.get(service).copied());
-        let coverage = match self.choice {
+            .placement
+            .and_then(|placement| placement.has_data.get(service).copied());
+        let coverage = match self.placement {
             _ if container.label(project::STAND_IN_LABEL).is_some() => return None,
-            Some(choice) if has_override_file(container) && choice.tools.contains(service) => {
+            Some(placement)
+                if has_override_file(container) && placement.tools.contains(service) =>
+            {
                 PlacementStatus::Tool
             }
             _ if has_override_file(container) => return None,
-            Some(choice) if choice.local.contains(service) => PlacementStatus::PlacedHere,
+            Some(placement) if placement.local.contains(service) => PlacementStatus::PlacedHere,
             _ if in_file.is_some() => PlacementStatus::PlacedElsewhere,
             _ if self.is_from_other_compose_file(container) => return None,
             _ if self.is_stored || !self.with_override.is_empty() => PlacementStatus::Unknown,
@@ -319,7 +326,7 @@ impl MultiHostProject<'_> {
         let is_absent = |service: &String| self.running_containers(service).is_empty();
         let absent = |callee: &Peer| {
             callee.stand_in.as_ref().filter(|name| is_absent(name))?;
-            self.name_if_called(callee)
+            self.qualified_name_if_has_callers(callee)
         };
         let closed = |peer: &Peer| {
             peer.ingress.as_ref().filter(|name| is_absent(name))?;
@@ -334,11 +341,11 @@ impl MultiHostProject<'_> {
 
     /// Returns the services that local containers call without a stand-in, each with the short IDs
     /// of its running containers; see [`LocalProjects::direct`].
-    fn direct_services(&self) -> Vec<(String, Vec<String>)> {
+    fn directly_called_services(&self) -> Vec<(String, Vec<String>)> {
         let with_ids = |peer: &Peer| {
             let running = self.running_containers(&peer.service).into_iter();
             let ids = running.map(|container| docker::short_id(&container.id).to_owned());
-            Some((self.name_if_called(peer)?, ids.collect()))
+            Some((self.qualified_name_if_has_callers(peer)?, ids.collect()))
         };
         let direct = self.peers().iter().filter(|peer| peer.is_direct);
         direct.filter_map(with_ids).collect()
@@ -346,7 +353,7 @@ impl MultiHostProject<'_> {
 
     /// Returns the `PROJECT/SERVICE` name of `callee` if it has a possible caller: a running
     /// container of another service on one of its networks.
-    fn name_if_called(&self, callee: &Peer) -> Option<String> {
+    fn qualified_name_if_has_callers(&self, callee: &Peer) -> Option<String> {
         let mut callers = self.peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
         });
@@ -357,7 +364,7 @@ impl MultiHostProject<'_> {
     }
 
     fn peers(&self) -> &[Peer] {
-        self.choice.map_or(&[], |choice| &choice.peers)
+        self.placement.map_or(&[], |placement| &placement.peers)
     }
 
     /// Returns the running containers of `service` that were created with the override file.
@@ -369,7 +376,7 @@ impl MultiHostProject<'_> {
 
     fn is_from_other_compose_file(&self, container: &Container) -> bool {
         let mut siblings = self.with_override.iter().copied();
-        let own = self.choice.map(|choice| &*choice.file);
+        let own = self.placement.map(|placement| &*placement.file);
         let own = own.or_else(|| siblings.find_map(first_compose_file));
         own.zip(first_compose_file(container))
             .is_some_and(|(own, other)| own != other)
@@ -381,19 +388,25 @@ impl MultiHostProject<'_> {
     /// A stand-in with a health check is `starting` until its service first gets a route. A
     /// stand-in without a check may intentionally have no service behind it, so it only counts as
     /// waiting if the service is stateful.
-    fn pending_service(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
+    fn service_awaited_by_stand_in(
+        &self,
+        container: &Container,
+    ) -> Option<(String, BTreeSet<String>)> {
         let name = container.label(project::STAND_IN_LABEL)?;
         let service = name.rsplit('/').next()?;
         let has_data = self
-            .choice
-            .is_some_and(|choice| choice.has_data.get(service) == Some(&true));
+            .placement
+            .is_some_and(|placement| placement.has_data.get(service) == Some(&true));
         if !container
             .health()
             .map_or(has_data, |result| result.is_none())
         {
             return None;
         }
-        let stored = self.choice.iter().flat_map(|choice| choice.has_data.keys());
+        let stored = self
+            .placement
+            .iter()
+            .flat_map(|placement| placement.has_data.keys());
         let labels = self.with_override.iter().flat_map(|sibling| {
             [project::SERVICES_LABEL, compose::SERVICE_LABEL].map(|label| sibling.label(label))
         });

@@ -25,13 +25,13 @@ pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
 pub const INGRESS_LABEL: &str = "SidecarIngress";
 /// Label that marks a service that containers on the same host call directly, without a stand-in.
-pub const DIRECT_LABEL: &str = "SidecarDirect";
+pub const CALLED_DIRECTLY_LABEL: &str = "SidecarDirect";
 /// Label that marks a job (a service that runs to completion) that holds a lock while it runs. The
 /// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
 /// from. On a container created by a rollback, the label is present but empty.
-pub const SNAPSHOT_LABEL: &str = "SidecarPrevious";
+pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
 pub const FORWARDER_LABEL: &str = "SidecarForwarder";
@@ -98,7 +98,7 @@ fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         .iter()
         .filter(|_| has_named_ports(container));
     ports
-        .filter_map(|port| Some((port.private(), Protocol::parse(port.kind())?)))
+        .filter_map(|port| Some((port.container_port(), Protocol::parse(port.kind())?)))
         .collect()
 }
 
@@ -125,23 +125,23 @@ pub(super) fn named_ports(
 }
 
 /// Builds the project-related tags of a container's service record. `ports` are the record's ports.
-pub(super) fn record_tags(container: &Container, ports: &[Port]) -> Tags {
-    let mut traits = Tags::default();
+pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags {
+    let mut tags = Tags::default();
     if qualified_name(container).is_none() {
-        return traits;
+        return tags;
     }
-    traits.set_project(container.label(SERVICES_LABEL).unwrap_or_default());
+    tags.set_project(container.label(SERVICES_LABEL).unwrap_or_default());
     let exposed = exposed_ports(container);
     let named = ports
         .iter()
         .filter(|port| port.is_routed_by_name())
         .filter_map(|port| Some((port.port, port.protocol()?)));
-    traits.set_observed_ports(named.filter(|port| !exposed.contains(port)).count());
+    tags.set_undeclared_port_count(named.filter(|port| !exposed.contains(port)).count());
     let labelled = container.label(DATA_LABEL).and_then(parse_bool);
     if container.label(DATA_LABEL) == Some(DATA_LABEL_COPY_VALUE) {
-        traits.set_accepted_data_copy();
+        tags.set_allows_separate_data_copies();
     } else if labelled.unwrap_or_else(|| container.has_data_volume()) {
-        traits.set_has_data();
+        tags.set_has_data();
     }
-    traits
+    tags
 }

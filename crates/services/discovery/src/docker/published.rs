@@ -29,7 +29,7 @@ use crate::DiscoveryStatus;
 /// starting the container.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Keeps the set of host ports that containers publish up to date, including those of stopped
 /// containers. The set is kept while Docker is unreachable.
@@ -54,7 +54,7 @@ pub(super) async fn watch_published_ports(
         let Err(error) = ports.follow_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
         ports.unblock_initial_routes();
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(DOCKER_API_RETRY_DELAY).await;
     }
 }
 
@@ -78,7 +78,7 @@ impl PublishedPorts {
     ) -> Result<Infallible, EngineError> {
         client.negotiate_api_version().await?;
 
-        let mut events = client.create_and_remove_events().await?;
+        let mut events = client.watch_creations_and_removals().await?;
         let listed = client.list_containers().await?.containers;
         let listed: BTreeSet<String> = listed.into_iter().map(|container| container.id).collect();
         self.containers.retain(|id, _| listed.contains(id));
@@ -92,7 +92,7 @@ impl PublishedPorts {
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
-                    self.add_created(client, id, service_ports).await;
+                    self.add_created_container(client, id, service_ports).await;
                 }
                 EventAction::Exited(id) | EventAction::Removed(id) => {
                     drop(self.containers.remove(&id));
@@ -117,7 +117,12 @@ impl PublishedPorts {
     ///
     /// If Docker is already starting the container, the inspection blocks until the start is
     /// complete. During that wait, assume that the container may publish its ServicePorts, `ports`.
-    async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
+    async fn add_created_container(
+        &mut self,
+        client: &DockerClient,
+        id: String,
+        ports: BTreeSet<u16>,
+    ) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add_container(client, id));
         if timeout(INSPECT_TIMEOUT, &mut adding).await.is_err() {

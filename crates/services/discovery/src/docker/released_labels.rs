@@ -9,7 +9,7 @@ use super::{
 
 /// Describes the instance that the agent derives from a container with these labels, ignoring
 /// warnings.
-fn derived_instance(labels: &[&str]) -> String {
+fn describe_instance_for_labels(labels: &[&str]) -> String {
     let pairs = labels.iter().map(|label| label.split_once('=').unwrap());
     let labels = Map::from_iter(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))));
     let container = parse(json!({
@@ -28,15 +28,15 @@ fn released_labels_have_an_effect() {
     // not count as an effect.
     let base = "HealthCheckRise=7";
     assert_eq!(
-        derived_instance(&[base, "NoSuchLabel=true"]),
-        derived_instance(&[base])
+        describe_instance_for_labels(&[base, "NoSuchLabel=true"]),
+        describe_instance_for_labels(&[base])
     );
     for line in sys::release_fixtures::fixture_lines("labels") {
         let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
         let (_, preconditions) = labels.split_last().unwrap();
         assert_ne!(
-            derived_instance(&labels),
-            derived_instance(preconditions),
+            describe_instance_for_labels(&labels),
+            describe_instance_for_labels(preconditions),
             "{line}"
         );
     }

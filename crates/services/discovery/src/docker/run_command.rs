@@ -50,7 +50,7 @@ const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
 ];
 /// Space-separated container settings that need no `docker run` option of their own, because they
 /// are handled separately or follow from other settings.
-const DERIVED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
+const SEPARATELY_HANDLED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
 /// Docker's default values, which need no option.
 const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
@@ -141,7 +141,7 @@ impl<'a> RunCommand<'a> {
             _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
         };
         let setting = format!("{key}={}", json_to_plain_text(value));
-        let mut ignored = DERIVED_SETTINGS
+        let mut ignored = SEPARATELY_HANDLED_SETTINGS
             .split(' ')
             .chain(DOCKER_DEFAULT_SETTINGS.split(' '));
         if is_implied || ignored.any(|name| name == key || name == setting) {
@@ -177,7 +177,7 @@ impl<'a> RunCommand<'a> {
     fn add_ports(&mut self, correction: &ContainerCorrection) {
         let bindings = &self.old["HostConfig"]["PortBindings"];
         let mut ports: Vec<String> = correction.ports.values().cloned().collect();
-        for (port, _) in self.non_image_entries("ExposedPorts") {
+        for (port, _) in self.entries_not_from_image("ExposedPorts") {
             if is_unset(&bindings[port]) {
                 self.words.push(format!("--expose {}", shell_quote(port)));
             }
@@ -208,7 +208,7 @@ impl<'a> RunCommand<'a> {
     ) -> Result<(), String> {
         let is_kept = |label: &str| !correction.labels.contains_key(invisible::trim(label));
         let kept = self
-            .non_image_entries("Labels")
+            .entries_not_from_image("Labels")
             .filter(|(label, _)| is_kept(label));
         let kept = kept.map(|(label, value)| (label, Some(str_or_empty(value))));
         let changed = correction
@@ -230,7 +230,7 @@ impl<'a> RunCommand<'a> {
                     let mut labels = object_entries(&self.old["Config"]["Labels"]);
                     let (from, _) = labels.find(|(_, old)| *old == value).ok_or(label)?;
                     let from = format!(".Config.Labels {}", Value::from(from.as_str()));
-                    shell_quote(&format!("{label}=")) + &self.inspect_substitution(&from)
+                    shell_quote(&format!("{label}=")) + &self.docker_inspect_substitution(&from)
                 }
             };
             self.words.push(format!("-l {word}"));
@@ -308,7 +308,7 @@ impl<'a> RunCommand<'a> {
     }
 
     /// Returns the entries of the map `Config.<key>` that are not inherited from the image.
-    fn non_image_entries(
+    fn entries_not_from_image(
         &self,
         key: &str,
     ) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
@@ -323,13 +323,13 @@ impl<'a> RunCommand<'a> {
         if is_certainly_not_secret(before, value) {
             shell_quote(value)
         } else {
-            self.inspect_substitution(place)
+            self.docker_inspect_substitution(place)
         }
     }
 
     /// Returns a shell substitution that reads the value at `place` in the old container's
     /// inspection.
-    fn inspect_substitution(&mut self, place: &str) -> String {
+    fn docker_inspect_substitution(&mut self, place: &str) -> String {
         self.needs_old = true;
         let format = shell_quote(&format!("{{{{index {place}}}}}"));
         format!("\"$(docker inspect -f {format} {})\"", self.id)

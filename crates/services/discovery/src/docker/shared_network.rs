@@ -9,7 +9,7 @@ use docker::Container;
 
 /// Maximum number of `--network container:…` links to follow in order to find the container that
 /// owns a network.
-const OWNER_CHAIN_LENGTH_MAX: usize = 8;
+const NETWORK_SHARING_DEPTH_MAX: usize = 8;
 
 /// The network that a container uses.
 #[derive(Debug)]
@@ -30,12 +30,12 @@ pub(super) fn resolve_network<'a>(
 ) -> ContainerNetwork<'a> {
     let mut owners = Vec::new();
     let mut user = container;
-    while let Some(id) = user.network_owner() {
+    while let Some(id) = user.network_namespace_owner() {
         let owner = listed.iter().find(|other| other.id == id);
         let Some(owner) = owner.filter(|owner| !owner.is_restarting()) else {
             return ContainerNetwork::Absent(id);
         };
-        if owners.len() == OWNER_CHAIN_LENGTH_MAX {
+        if owners.len() == NETWORK_SHARING_DEPTH_MAX {
             return ContainerNetwork::Own;
         }
         owners.push(owner);
@@ -100,7 +100,7 @@ mod tests {
              "NetworkSettings": {"Networks": {"web": {"IPAddress": "172.18.0.2"}}}},
         ]));
         let joined = listed[0].in_network_of(&listed[1]);
-        let ports: Vec<_> = joined.ports().iter().map(|port| port.public()).collect();
+        let ports: Vec<_> = joined.ports().iter().map(|port| port.host_port()).collect();
         assert_eq!(ports, [Some(2)]);
         let networks: Vec<_> = joined.networks().collect();
         assert_eq!(networks, [("web", Some("172.18.0.2"))]);

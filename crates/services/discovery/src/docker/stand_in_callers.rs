@@ -21,7 +21,7 @@ use tokio::{sync::watch, time::sleep};
 use super::project::STAND_IN_LABEL;
 
 /// Delay before retrying after a Docker API error.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of the ping that detects a shutdown. With socket activation, a request to a daemon that
 /// is shutting down hangs until the next daemon starts.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ struct RunningContainer {
 }
 
 impl StandInCallers {
-    /// Creates a tracker, which stays empty until [`Self::follow`] runs.
+    /// Creates a tracker, which stays empty until [`Self::track_running_containers`] runs.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self {
             endpoint,
@@ -66,13 +66,13 @@ impl StandInCallers {
     }
 
     /// Follows Docker's events, starting once this host has a stand-in.
-    pub async fn follow(self, mut host_rx: watch::Receiver<LocalHost>) {
+    pub async fn track_running_containers(self, mut host_rx: watch::Receiver<LocalHost>) {
         let has_stand_ins = |host: &LocalHost| !host.projects.stand_ins.is_empty();
         while host_rx.wait_for(has_stand_ins).await.is_ok() {
             let Err(error) = self.follow_events().await;
             tracing::debug!(%error, "cannot follow the callers of stand-ins");
             self.running_tx.send_replace(Vec::new());
-            sleep(RETRY_DELAY).await;
+            sleep(DOCKER_API_RETRY_DELAY).await;
         }
     }
 

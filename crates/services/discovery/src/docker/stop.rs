@@ -18,7 +18,7 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// period, and no event reports that.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Extra time for Docker to kill a container after the grace period.
-const GRACE_MARGIN: Duration = Duration::from_secs(5);
+const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a container may keep running after its stop signal.
 pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
@@ -30,12 +30,12 @@ pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
         // A negative timeout is unlimited.
         Some(Err(_)) => STOP_TIMEOUT_MAX,
     };
-    grace + GRACE_MARGIN
+    grace + GRACE_PERIOD_MARGIN
 }
 
 /// Like [`grace_period`], for a container whose stop timeout is unknown.
 pub(super) fn default_grace_period() -> Duration {
-    DEFAULT_STOP_TIMEOUT + GRACE_MARGIN
+    DEFAULT_STOP_TIMEOUT + GRACE_PERIOD_MARGIN
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::Instance;
 
 /// Maximum number of unreachable containers that the summary lists by name and reason. The others
 /// are only counted.
-const NAMED_CONTAINERS_MAX: usize = 6;
+const CONTAINERS_IN_SUMMARY_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
 const NAME_CHARS_MAX: usize = 40;
 
@@ -33,11 +33,11 @@ pub(super) fn describe_containers(
         "{}, {reached} with a reachable ServicePort",
         pluralize(containers.len(), "container")
     );
-    for reason in truncate_list(&unreached, NAMED_CONTAINERS_MAX) {
+    for reason in truncate_list(&unreached, CONTAINERS_IN_SUMMARY_MAX) {
         summary.push_str("; ");
         summary.push_str(&reason);
     }
-    if unreached.len() > NAMED_CONTAINERS_MAX {
+    if unreached.len() > CONTAINERS_IN_SUMMARY_MAX {
         summary.push_str(", see `sidecar explain NAME`");
     }
     summary
@@ -53,15 +53,18 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
         return Some("it is ignored".to_owned());
     };
     let mut ports = instance.service.port_list().iter();
-    if instance.service.traits.is_in_project() || ports.any(|port| port.service_port != 0) {
+    if instance.service.tags.is_in_project() || ports.any(|port| port.service_port != 0) {
         return None;
     }
-    if container.has_port_labels() {
+    if container.has_service_port_labels() {
         return Some("its ServicePort labels match no reachable port".to_owned());
     }
     let listed = container.ports().iter();
-    let first = listed.min_by_key(|port| (port.public().is_none(), port.private()));
-    let port = first.map_or_else(|| "PORT".to_owned(), |port| port.private().to_string());
+    let first = listed.min_by_key(|port| (port.host_port().is_none(), port.container_port()));
+    let port = first.map_or_else(
+        || "PORT".to_owned(),
+        |port| port.container_port().to_string(),
+    );
     Some(format!("it has no label {SERVICE_PORT_LABEL_PREFIX}{port}"))
 }
 

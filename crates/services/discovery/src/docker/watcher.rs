@@ -39,13 +39,13 @@ use self::{
     crash::set_crash,
     instance::has_docker_check,
     isolation::ReachabilityTests,
-    placements::PlacementsState,
-    restart::DaemonRestart,
+    placements::PlacementsReadState,
+    restart::DaemonRestartState,
     tracked::{KnownHealth, ListedState, ListingContradiction, TrackedContainers},
 };
 use super::{
-    DockerConfig, observation::ForcedReadSchedule, placement::ComposeProjects, rechecks::Rechecks,
-    stop, summary,
+    DockerConfig, observation::ForcedSocketReadSchedule, placement::ComposeProjects,
+    rechecks::Rechecks, stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
@@ -55,20 +55,20 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// burst of such events.
 const RESYNC_DELAY: Duration = Duration::from_secs(1);
 /// Delay before listing the containers again when a listing contradicts an earlier event.
-const CONFLICT_RESYNC_DELAY: Duration = Duration::from_secs(2);
+const STALE_LISTING_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// Idle time after which the Docker daemon is pinged.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 /// Ping timeout, after which the daemon counts as unresponsive.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after resubscribing, events may be replayed ones that are older than the latest
 /// container listing.
-const REPLAY_WINDOW: Duration = Duration::from_secs(10);
+const EVENT_REPLAY_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum time that one container listing may spend on inspecting containers in order to suggest
 /// fix commands.
-const INSPECT_BUDGET: Duration = Duration::from_secs(2);
+const LISTING_INSPECTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the Docker daemon.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The backoff is reset if the event stream lasted at least this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
 
@@ -93,7 +93,7 @@ pub(super) struct DockerWatcher {
     projects: Reporter,
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
     compose_projects: ComposeProjects,
-    placements_state: PlacementsState,
+    placements_state: PlacementsReadState,
     /// Deadline for the inspections needed to suggest fixes.
     inspect_deadline: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
@@ -104,7 +104,7 @@ pub(super) struct DockerWatcher {
     reachability_tests: ReachabilityTests,
     /// When the containers' listening sockets are polled next.
     poll_at: Option<Instant>,
-    forced_reads: ForcedReadSchedule,
+    forced_reads: ForcedSocketReadSchedule,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
@@ -123,7 +123,7 @@ pub(super) struct DockerWatcher {
     /// Whether the daemon's instances were withdrawn because it has been unreachable for longer
     /// than [`DockerConfig::hold`].
     is_expired: bool,
-    restart: DaemonRestart,
+    restart: DaemonRestartState,
 }
 
 impl DockerWatcher {
@@ -135,7 +135,7 @@ impl DockerWatcher {
             exits: Reporter::default(),
             projects: Reporter::default(),
             compose_projects: ComposeProjects::default(),
-            placements_state: PlacementsState::Due,
+            placements_state: PlacementsReadState::Due,
             inspect_deadline: now,
             config,
             events_tx,
@@ -144,7 +144,7 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             reachability_tests: ReachabilityTests::default(),
             poll_at: None,
-            forced_reads: ForcedReadSchedule::default(),
+            forced_reads: ForcedSocketReadSchedule::default(),
             networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
@@ -154,23 +154,23 @@ impl DockerWatcher {
             is_summary_logged: false,
             lost_at: None,
             is_expired: false,
-            restart: DaemonRestart::None,
+            restart: DaemonRestartState::None,
         }
     }
 
     /// Watches the daemon, reconnecting after each failure. Returns when the receiver of the events
     /// is closed.
     pub(super) async fn run(&mut self) {
-        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut backoff = Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
         loop {
             let Err(end) = self.run_session().await;
             let SessionEnd::Client(error) = end else {
                 return;
             };
-            let Ok(pause) = self.handle_session_end(&error, &mut backoff).await else {
+            let Ok(delay) = self.handle_session_end(&error, &mut backoff).await else {
                 return;
             };
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 
@@ -181,7 +181,7 @@ impl DockerWatcher {
         error: &EngineError,
         backoff: &mut Backoff,
     ) -> Result<Duration, SessionEnd> {
-        self.note_daemon_exit(error).await?;
+        self.handle_possible_daemon_exit(error).await?;
         self.withdraw_exited().await?;
         let now = Instant::now();
         let listed_at = self.listed_at.take();
@@ -209,11 +209,13 @@ impl DockerWatcher {
         }
         let running_hold = hold.filter(|_| !self.is_expired);
         let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
-        if self.skips_backoff(error) {
+        if self.should_retry_without_backoff(error) {
             backoff.reset();
         }
         // Retry no later than the time at which the held instances would be withdrawn.
-        let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
+        let longest = left
+            .unwrap_or(RECONNECT_BACKOFF_MAX)
+            .max(RECONNECT_BACKOFF_MIN);
         Ok(jittered(backoff.next_delay()).min(longest))
     }
 
@@ -225,7 +227,8 @@ impl DockerWatcher {
         self.is_expired = true;
         let instances = std::mem::take(&mut self.announced).len();
         self.compose_projects = ComposeProjects::default();
-        self.report.mark_expired(instances, "SIDECAR_DOCKER_HOLD");
+        self.report
+            .report_instances_expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish_derived_state();
         // Sending an empty listing also withdraws the previous agent's instances, which the cluster
         // still holds.
@@ -246,10 +249,10 @@ impl DockerWatcher {
         self.resync().await?;
         self.lost_at = None;
         self.is_expired = false;
-        self.restart = DaemonRestart::None;
-        self.report.mark_following(self.announced.len());
+        self.restart = DaemonRestartState::None;
+        self.report.mark_working(self.announced.len());
         self.listed_at = Some(Instant::now());
-        self.replay_until = since.map(|_| Instant::now() + REPLAY_WINDOW);
+        self.replay_until = since.map(|_| Instant::now() + EVENT_REPLAY_WINDOW);
         self.client.refresh_daemon_settings().await?;
         let mut seen_at = Instant::now();
         loop {
@@ -287,7 +290,7 @@ impl DockerWatcher {
 
     async fn handle_event(&mut self, event: EngineEvent) -> Result<(), SessionEnd> {
         self.latest_event = self.latest_event.max(event.at);
-        self.record_lease_times(&event);
+        self.record_ip_lease_times(&event);
         let now = Instant::now();
         match event.action {
             // Call `detect_policy_restart` first: it reads how the previous run exited, which
@@ -299,7 +302,7 @@ impl DockerWatcher {
                 self.refresh_network_users(&id).await?;
                 self.withdraw_outdated_crashes().await?;
             }
-            EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
+            EventAction::Removed(id) if self.is_crash_kept_after_removal(short_id(&id)) => {}
             EventAction::Exited(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_exit(&id, None, event.at).await?;
@@ -309,25 +312,25 @@ impl DockerWatcher {
                 exit_code,
                 name,
             } => {
-                let is_stop = self.is_unreported_stop(&id, exit_code).await;
+                let is_stop = self.was_stopped_without_event(&id, exit_code).await;
                 let tracked = self.tracked.entry(&id);
                 tracked.is_stopped |= is_stop;
                 tracked.exit_code = exit_code;
                 let crash = self.crash_from_exit(&id, exit_code, name, event.at);
                 self.handle_exit(&id, crash, event.at).await?;
-                self.keep_if_auto_removed(&id).await?;
+                self.keep_crash_if_auto_removed(&id).await?;
             }
             EventAction::Signalled { id, signal } => {
                 self.handle_signal(&id, signal, event.at).await?;
             }
             // A replayed pause or resume event may be out of date, so get the current state from a
             // listing instead.
-            EventAction::Paused(_) | EventAction::Resumed(_) if self.is_replay() => {
+            EventAction::Paused(_) | EventAction::Resumed(_) if self.may_be_replaying_events() => {
                 self.schedule_resync();
             }
             EventAction::Paused(id) => {
                 self.tracked.entry(&id).set_paused(true, now);
-                self.mark_leaving(short_id(&id)).await?;
+                self.announce_stopping_or_paused(short_id(&id)).await?;
             }
             EventAction::Resumed(id) => {
                 self.tracked.entry(&id).set_paused(false, now);
@@ -351,13 +354,13 @@ impl DockerWatcher {
             // Skip unknown containers: Docker connects a container to its networks before starting
             // it.
             EventAction::Network(id)
-                if self.is_announced_or_network_owner(&id) || self.is_caller(&id) =>
+                if self.is_announced_or_network_owner(&id) || self.is_in_caller_index(&id) =>
             {
                 self.refresh_container(&id).await?;
                 self.refresh_network_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
-            EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
+            EventAction::OutOfMemory(id) => self.handle_oom_event(&id).await?,
             // Resync immediately: a deploy is waiting for its new placement to take effect.
             EventAction::PlacementChanged => self.resync_at = now,
             EventAction::Reloaded => self.client.refresh_daemon_settings().await?,
@@ -396,7 +399,7 @@ impl DockerWatcher {
         // once.
         if !self.is_still_restarting(id).await {
             self.tracked.entry(id).restart = None;
-            if self.known_crash(short).is_none() {
+            if self.announced_crashed_instance(short).is_none() {
                 self.report.retain_diagnostics(|other| other != short);
             }
         }
@@ -404,7 +407,7 @@ impl DockerWatcher {
         self.refresh_network_users(id).await
     }
 
-    fn is_replay(&self) -> bool {
+    fn may_be_replaying_events(&self) -> bool {
         let until = self.replay_until;
         until.is_some_and(|until| Instant::now() < until)
     }
@@ -412,7 +415,7 @@ impl DockerWatcher {
     /// Whether the container was started again after the event at time `at`. Only checked while
     /// events may be replayed.
     async fn has_restarted_since(&self, id: &str, at: Option<i64>) -> bool {
-        if !self.is_replay() || !self.announced.contains_key(short_id(id)) {
+        if !self.may_be_replaying_events() || !self.announced.contains_key(short_id(id)) {
             return false;
         }
         self.running_since(id).await > at
@@ -438,7 +441,7 @@ impl DockerWatcher {
             self.tracked
                 .entry(id)
                 .set_stopping(now + stop::default_grace_period());
-            self.mark_leaving(short).await?;
+            self.announce_stopping_or_paused(short).await?;
         }
         // Withdraw a killed container immediately. It cannot serve even if it is its service's last
         // instance, and Docker takes tens of milliseconds to report its exit.
@@ -460,7 +463,7 @@ impl DockerWatcher {
         self.tracked
             .entry(id)
             .set_stopping(now + stop::grace_period(&container));
-        self.mark_leaving(short).await?;
+        self.announce_stopping_or_paused(short).await?;
         // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
         self.refresh_network_users(id).await
@@ -493,25 +496,25 @@ impl DockerWatcher {
             containers.into_iter().partition(Container::is_stopped);
         self.record_callers(&containers, ListingScope::AllContainers)
             .await;
-        self.track_listing(&containers, &stopped, &unreadable);
+        self.update_tracked_from_listing(&containers, &stopped, &unreadable);
         self.compose_projects
             .apply_listing(containers.iter().chain(&stopped));
-        self.placements_state = PlacementsState::Due;
+        self.placements_state = PlacementsReadState::Due;
         self.read_placements().await;
-        self.inspect_deadline = self.latest_listing + INSPECT_BUDGET;
+        self.inspect_deadline = self.latest_listing + LISTING_INSPECTION_TIME_LIMIT;
         self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
             instances.extend(self.map_container(container, &containers).await);
         }
         for container in &stopped {
-            instances.extend(self.find_crash(container).await);
+            instances.extend(self.find_crashed_instance(container).await);
         }
         for skipped in &unreadable {
             // The container still exists, so its last known instance stays.
-            instances.extend(self.skip_unreadable(skipped));
+            instances.extend(self.handle_undecodable_container(skipped));
         }
-        instances.extend(self.kept_crashes(&instances));
+        instances.extend(self.retained_crashed_instances(&instances));
         let instances: BTreeMap<_, _> = instances
             .into_iter()
             .map(|instance| (instance.service.id.clone(), instance))
@@ -533,7 +536,7 @@ impl DockerWatcher {
 
     /// Updates the tracked state of the containers from the latest listing, and drops the
     /// diagnostics of those that are no longer running.
-    fn track_listing(
+    fn update_tracked_from_listing(
         &mut self,
         running: &[Container],
         stopped: &[Container],
@@ -560,7 +563,7 @@ impl DockerWatcher {
             match contradiction {
                 // On a busy host, Docker still lists a container for seconds after it exited.
                 ListingContradiction::StillListed => {
-                    self.resync_at = self.latest_listing + CONFLICT_RESYNC_DELAY;
+                    self.resync_at = self.latest_listing + STALE_LISTING_RESYNC_DELAY;
                 }
                 ListingContradiction::Survived => tracing::warn!(
                     instance = %id.as_str(),
@@ -588,11 +591,11 @@ impl DockerWatcher {
             }
         };
         if let Some(skipped) = listing.unreadable.first() {
-            self.skip_unreadable(skipped);
+            self.handle_undecodable_container(skipped);
             return Ok(());
         }
         let container = listing.containers.first();
-        if container.is_some_and(|container| container.network_owner().is_some()) {
+        if container.is_some_and(|container| container.network_namespace_owner().is_some()) {
             // The container's ports are listed under the owner of its network, so a full listing is
             // needed.
             return self.resync().await;
@@ -600,23 +603,23 @@ impl DockerWatcher {
         self.record_callers(&listing.containers, ListingScope::OneContainer)
             .await;
         if let Some(container) = container {
-            self.note_compose_container(container).await;
+            self.record_compose_container(container).await;
         }
-        self.inspect_deadline = Instant::now() + INSPECT_BUDGET;
+        self.inspect_deadline = Instant::now() + LISTING_INSPECTION_TIME_LIMIT;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,
             None => None,
         };
         let Some(instance) = instance else {
             let short = short_id(id);
-            if self.known_crash(short).is_some() {
+            if self.announced_crashed_instance(short).is_some() {
                 return Ok(());
             }
             if container.is_none() && self.announced.contains_key(short) {
                 // The container has exited in the meantime. Only its exit event or a full listing
                 // can tell a crash from a stop.
                 self.schedule_resync();
-                return self.mark_leaving(short).await;
+                return self.announce_stopping_or_paused(short).await;
             }
             return self.delete_instance(short).await;
         };
@@ -633,7 +636,7 @@ impl DockerWatcher {
     }
 
     /// Announces that an instance is stopping or paused.
-    async fn mark_leaving(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn announce_stopping_or_paused(&mut self, id: &str) -> Result<(), SessionEnd> {
         let Some(instance) = self.announced.get_mut(id) else {
             return Ok(());
         };
@@ -660,7 +663,7 @@ impl DockerWatcher {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());
         self.publish_exit_problems();
-        self.publish_projects();
+        self.publish_compose_projects();
         self.publish_address_ownership();
     }
 

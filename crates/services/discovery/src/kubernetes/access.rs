@@ -153,7 +153,7 @@ async fn service_account_credentials(
     };
     let tls = if has_tls {
         let authority = directory.join("ca.crt");
-        let trusted = sys::task::spawn_blocking(move || account_certificates(&authority));
+        let trusted = sys::task::spawn_blocking(move || load_trusted_certificates(&authority));
         let trusted = trusted.await.map_err(|error| error.to_string())??;
         Some(build_tls_settings(trusted, None, &server.host)?)
     } else {
@@ -171,7 +171,7 @@ async fn service_account_credentials(
 }
 
 /// Loads the system's root certificates, and the cluster's CA certificate if its file can be read.
-fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn load_trusted_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = trusted_certs::load_system_roots().unwrap_or_default();
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
     match user_file::read_pem(authority, FILE_BYTES_MAX) {

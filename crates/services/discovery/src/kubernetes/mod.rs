@@ -116,16 +116,17 @@ pub async fn preview(
             event = reflectors.nodes.next_change() => store.apply_node(event?),
         };
     }
-    let remarks = latest.remarks.iter();
-    let problems = remarks.flat_map(|(subject, remarks)| diagnostics_to_problems(subject, remarks));
+    let diagnostics = latest.diagnostics.iter();
+    let problems = diagnostics
+        .flat_map(|(subject, diagnostics)| diagnostics_to_problems(subject, diagnostics));
     Ok((store.instance_count(), problems.collect()))
 }
 
 /// Converts the diagnostics of a pod or node to problems, skipping [`TERMINATING_NOTICE`].
-fn diagnostics_to_problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
-    let faults = remarks
+fn diagnostics_to_problems(subject: &str, diagnostics: &[String]) -> Vec<Problem> {
+    let faults = diagnostics
         .iter()
-        .filter(|remark| *remark != TERMINATING_NOTICE);
+        .filter(|diagnostic| *diagnostic != TERMINATING_NOTICE);
     let problem = |fault| Problem::warning("pods", format!("{subject}: {fault}")).about(subject);
     faults.map(problem).collect()
 }
@@ -203,7 +204,7 @@ impl KubernetesSource {
                 event = reflectors.nodes.next() => {
                     self.handle_reflector_event(event, KubernetesStore::apply_node).await
                 }
-                () = sleep_until_some(self.hold_expires_at()) => self.expire_instances().await,
+                () = sleep_until_some(self.instances_expire_at()) => self.expire_instances().await,
             };
             if let Err(ReceiverClosed) = taken {
                 return;
@@ -249,7 +250,7 @@ impl KubernetesSource {
                         self.send_update(update).await?;
                     }
                     let instances = self.store.instance_count();
-                    if self.report.mark_following(instances) {
+                    if self.report.mark_working(instances) {
                         tracing::info!(instances, "watching the Kubernetes API");
                     }
                 }
@@ -261,20 +262,22 @@ impl KubernetesSource {
     async fn send_update(&mut self, update: StoreUpdate) -> Result<(), ReceiverClosed> {
         if update.is_complete {
             let subjects: BTreeSet<&str> = update
-                .remarks
+                .diagnostics
                 .iter()
                 .map(|(subject, _)| &**subject)
                 .collect();
             self.report
                 .retain_diagnostics(|subject| subjects.contains(subject));
         }
-        for (subject, remarks) in &update.remarks {
-            let state = remarks.iter().find(|remark| *remark == TERMINATING_NOTICE);
+        for (subject, diagnostics) in &update.diagnostics {
+            let state = diagnostics
+                .iter()
+                .find(|diagnostic| *diagnostic == TERMINATING_NOTICE);
             self.report.set_diagnostics(
                 subject,
                 subject,
                 state.cloned(),
-                diagnostics_to_problems(subject, remarks),
+                diagnostics_to_problems(subject, diagnostics),
             );
         }
         if update.events.is_empty() {
@@ -293,7 +296,7 @@ impl KubernetesSource {
     }
 
     /// Returns when the instances are withdrawn if the API server stays unreachable.
-    fn hold_expires_at(&self) -> Option<Instant> {
+    fn instances_expire_at(&self) -> Option<Instant> {
         // The time limit applies even before the first listing, because other hosts still have the
         // instances that the agent announced before it restarted.
         self.lost_at
@@ -304,7 +307,7 @@ impl KubernetesSource {
     async fn expire_instances(&mut self) -> Result<(), ReceiverClosed> {
         self.is_expired = true;
         self.report
-            .mark_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");
+            .report_instances_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");
         let update = self.store.withdraw_all();
         self.send_update(update).await
     }

@@ -17,7 +17,7 @@ pub(super) const DISCOVER_LABEL: &str = "SidecarDiscover";
 pub(super) const MODE_LABEL: &str = "ProxyMode";
 /// Annotation that names a pod's main container. The first container may not be the main one, since
 /// others can be injected before it.
-const CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
+const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 /// A Kubernetes resource type (pod, Service or node), reduced to the fields that discovery needs.
 pub(super) trait KubernetesObject:
@@ -89,7 +89,7 @@ impl KubernetesObject for Pod {
 
     fn read(object: &Value) -> (String, Self) {
         let (meta, spec) = (&object["metadata"], &object["spec"]);
-        let main = &meta["annotations"][CONTAINER_ANNOTATION];
+        let main = &meta["annotations"][DEFAULT_CONTAINER_ANNOTATION];
         let mut containers = spec["containers"].as_array().into_iter().flatten();
         let container = containers.find(|container| container["name"] == *main);
         let mut settings = read_labels(&meta["annotations"]);

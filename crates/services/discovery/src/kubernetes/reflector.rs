@@ -158,8 +158,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         if opened_at.is_some_and(|at| now - at >= BACKOFF_RESET_AFTER) {
             self.backoff.reset();
         }
-        let pause = self.retry_after.take().unwrap_or_default();
-        self.next_at = now + jittered(self.backoff.next_delay()).max(pause);
+        let retry_after = self.retry_after.take().unwrap_or_default();
+        self.next_at = now + jittered(self.backoff.next_delay()).max(retry_after);
         // Restart the grace period when the server goes from unreachable to responding, or back.
         let has_answered = matches!(error, ReflectorError::Watch(_));
         self.failing_since
@@ -176,7 +176,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     ..
                 })
             );
-        if is_brief && now + pause < failing_since + FAILURE_GRACE_PERIOD {
+        if is_brief && now + retry_after < failing_since + FAILURE_GRACE_PERIOD {
             return None;
         }
         if matches!(error, ReflectorError::Api(_)) {
@@ -201,7 +201,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 let namespace = self.list_watch.selection.namespace.as_deref();
                 let problem = problem
                     .fix("grant the permission, using the manifests in the sidecar repository");
-                problem.run(grant_command(T::PLURAL, namespace))
+                problem.with_command(rbac_grant_command(T::PLURAL, namespace))
             }
             _ => problem.fix("read the log of the API server"),
         }
@@ -256,7 +256,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
 
 /// Returns the `kubectl` command that grants read access to this kind of object, in one namespace
 /// or in all.
-fn grant_command(kind: &str, namespace: Option<&str>) -> String {
+fn rbac_grant_command(kind: &str, namespace: Option<&str>) -> String {
     match (kind, namespace) {
         ("nodes", _) | (_, Some("default")) => "kubectl apply -f docs/kubernetes/rbac.yaml".into(),
         (_, None) => "kubectl apply -f docs/kubernetes/rbac-all-namespaces.yaml".into(),
@@ -328,9 +328,9 @@ mod tests {
         // Go servers return 400 for plain HTTP on a TLS port.
         assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
         assert!(advice(403).ends_with("/rbac.yaml"));
-        assert!(grant_command("pods", Some("default")).ends_with("/rbac.yaml"));
-        assert!(grant_command("pods", None).ends_with("/rbac-all-namespaces.yaml"));
-        assert!(grant_command("pods", Some("orders")).contains("/rbac-namespace.yaml"));
+        assert!(rbac_grant_command("pods", Some("default")).ends_with("/rbac.yaml"));
+        assert!(rbac_grant_command("pods", None).ends_with("/rbac-all-namespaces.yaml"));
+        assert!(rbac_grant_command("pods", Some("orders")).contains("/rbac-namespace.yaml"));
     }
 
     #[tokio::test(start_paused = true)]

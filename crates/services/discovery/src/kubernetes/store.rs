@@ -18,9 +18,9 @@ use super::{
 use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_bool};
 
 /// Maximum number of objects of a kind: twice as many as the largest clusters have.
-const OBJECTS_MAX: usize = 300_000;
+const OBJECTS_PER_KIND_MAX: usize = 300_000;
 /// Maximum length of Kubernetes' message about a pod that is shown, in characters.
-const REASON_CHARS_MAX: usize = 300;
+const POD_STATUS_REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.
 const READINESS_CHECK_KIND: &str = "Kubernetes";
 /// Notice for a terminating pod. Pods terminate in every rollout, so this is not reported as a
@@ -33,7 +33,7 @@ pub(super) struct StoreUpdate {
     /// Instance events to send to the health checker.
     pub(super) events: Vec<SourceEvent>,
     /// The diagnostics of each affected pod, replacing its earlier ones.
-    pub(super) remarks: Vec<(String, Vec<String>)>,
+    pub(super) diagnostics: Vec<(String, Vec<String>)>,
     /// Whether `remarks` covers all pods, so that all other diagnostics can be dropped.
     pub(super) is_complete: bool,
 }
@@ -118,28 +118,33 @@ impl KubernetesStore {
             let services = services
                 .get(&pod.service_key())
                 .map_or(&[][..], Vec::as_slice);
-            let (instance, remarks) = self.map_pod(key, pod, services);
+            let (instance, diagnostics) = self.map_pod(key, pod, services);
             if let Some(instance) = instance {
                 announced.insert(key.clone());
                 update.events.push(SourceEvent::InitApply(instance));
             }
-            if !remarks.is_empty() {
-                update.remarks.push((pod.qualified_name(), remarks));
+            if !diagnostics.is_empty() {
+                update.diagnostics.push((pod.qualified_name(), diagnostics));
             }
         }
         update.events.push(SourceEvent::InitDone);
         self.announced = announced;
         let is_known = |node: &&String| self.nodes.current.contains_key(*node);
         if let Some(node) = self.node.as_ref().filter(|node| !is_known(node)) {
-            let remark = format!(
+            let diagnostic = format!(
                 "the cluster has no node {node:?}, so no pod is announced: set SIDECAR_NODE_NAME to the name \
                  that kubectl get nodes shows for this host, or K8S_ANNOUNCE_ALL_NODES"
             );
-            update.remarks.push((format!("node {node}"), vec![remark]));
+            update
+                .diagnostics
+                .push((format!("node {node}"), vec![diagnostic]));
         }
-        if self.pods.current.len() >= OBJECTS_MAX {
-            let remark = format!("there are more than {OBJECTS_MAX} pods; the others are ignored");
-            update.remarks.push(("cluster".to_owned(), vec![remark]));
+        if self.pods.current.len() >= OBJECTS_PER_KIND_MAX {
+            let diagnostic =
+                format!("there are more than {OBJECTS_PER_KIND_MAX} pods; the others are ignored");
+            update
+                .diagnostics
+                .push(("cluster".to_owned(), vec![diagnostic]));
         }
         update
     }
@@ -156,7 +161,7 @@ impl KubernetesStore {
     fn update_pod(&mut self, before: Option<Pod>, key: &str) -> StoreUpdate {
         let mut update = StoreUpdate::default();
         let pod = self.pods.current.get(key);
-        let (instance, remarks) = pod.map_or_else(Default::default, |pod| {
+        let (instance, diagnostics) = pod.map_or_else(Default::default, |pod| {
             let services = self.services.current.values();
             let services: Vec<_> = services
                 .filter(|service| service.service_key() == pod.service_key())
@@ -164,7 +169,7 @@ impl KubernetesStore {
             self.map_pod(key, pod, &services)
         });
         if let Some(subject) = pod.or(before.as_ref()).map(Pod::qualified_name) {
-            update.remarks.push((subject, remarks));
+            update.diagnostics.push((subject, diagnostics));
         }
         if let Some(instance) = instance {
             self.announced.insert(key.to_owned());
@@ -196,14 +201,14 @@ impl KubernetesStore {
             return (None, vec![TERMINATING_NOTICE.to_owned()]);
         }
         let Some(node) = self.nodes.current.get(&pod.node) else {
-            let remark = format!("it is not announced: its node {:?} is unknown", pod.node);
-            return (None, vec![remark]);
+            let diagnostic = format!("it is not announced: its node {:?} is unknown", pod.node);
+            return (None, vec![diagnostic]);
         };
-        let mut remarks = Vec::new();
-        let ports = node_ports_for_pod(pod, services, node, &mut remarks);
+        let mut diagnostics = Vec::new();
+        let ports = node_ports_for_pod(pod, services, node, &mut diagnostics);
         let mode = ProxyMode::parse(pod.label(MODE_LABEL));
         if mode.is_none() {
-            remarks.push(format!(
+            diagnostics.push(format!(
                 "label ProxyMode={:?} of {name} is not one of http, tcp, ws; using http instead",
                 pod.label(MODE_LABEL)
             ));
@@ -221,28 +226,31 @@ impl KubernetesStore {
             status: Status::Unknown,
             weight: None,
             locality: None,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
         };
-        let mistakes = crate::balancing::apply_settings(&mut service, |name| {
+        let setting_errors = crate::balancing::apply_settings(&mut service, |name| {
             pod.settings.get(name).map(String::as_str)
         });
-        remarks.extend(
-            mistakes
+        diagnostics.extend(
+            setting_errors
                 .iter()
-                .map(|mistake| format!("annotation {}", mistake.text)),
+                .map(|setting_error| format!("annotation {}", setting_error.text)),
         );
         if let Err(reason) = service.validate() {
-            remarks.push(format!("it is ignored: {reason}"));
-            return (None, remarks);
+            diagnostics.push(format!("it is ignored: {reason}"));
+            return (None, diagnostics);
         }
         if let Some((text, unfit)) = find_forbidden_char(&service) {
-            remarks.push(format!(
+            diagnostics.push(format!(
                 "it is ignored: {text:?} contains the invalid character {unfit:?}"
             ));
-            return (None, remarks);
+            return (None, diagnostics);
         }
         let (healthy, output) = match &pod.state {
-            PodState::NotReady(reason) => (false, reason.chars().take(REASON_CHARS_MAX).collect()),
+            PodState::NotReady(reason) => (
+                false,
+                reason.chars().take(POD_STATUS_REASON_CHARS_MAX).collect(),
+            ),
             _ => (true, String::new()),
         };
         let check = CheckSpec {
@@ -254,7 +262,7 @@ impl KubernetesStore {
         instance.engine_health = Some(EngineHealth { healthy, output });
         let (namespace, name) = (shell_quote(&pod.namespace), shell_quote(&pod.name));
         instance.guidance.inspect_command = format!("kubectl describe pod -n {namespace} {name}");
-        (Some(instance), remarks)
+        (Some(instance), diagnostics)
     }
 }
 
@@ -282,12 +290,12 @@ fn node_ports_for_pod(
     pod: &Pod,
     services: &[&KubeService],
     node: &Node,
-    remarks: &mut Vec<String>,
+    diagnostics: &mut Vec<String>,
 ) -> Vec<Port> {
     let label = format!("with the label ServiceName={}", pod.label(NAME_LABEL));
     let open = services.iter().filter(|service| !service.ports.is_empty());
     if open.clone().next().is_none() {
-        remarks.push(format!(
+        diagnostics.push(format!(
             "it is not reachable from outside the cluster: namespace {} has no Service of type NodePort {label}",
             pod.namespace
         ));
@@ -297,13 +305,13 @@ fn node_ports_for_pod(
         let subject = format!("Service {} {label}", service.subject);
         let mut selector = service.selector.iter();
         if !selector.all(|(name, value)| pod.labels.get(name) == Some(value)) {
-            remarks.push(format!(
+            diagnostics.push(format!(
                 "{subject} does not select the pod: correct the selector, \
                  or the labels of the pod"
             ));
         }
         let Some(ip) = node.address(&service.families) else {
-            remarks.push(format!(
+            diagnostics.push(format!(
                 "{subject} is not announced: node {} has no InternalIP or ExternalIP of its address family",
                 pod.node
             ));
@@ -311,7 +319,7 @@ fn node_ports_for_pod(
         };
         for port in &service.ports {
             let Some(protocol) = port.protocol else {
-                remarks.push(format!(
+                diagnostics.push(format!(
                     "port {} of {subject} is not announced: it is neither TCP nor UDP",
                     port.port
                 ));
@@ -362,7 +370,7 @@ impl<T: KubernetesObject> ObjectStore<T> {
         match event {
             ObjectEvent::Init => self.pending.clear(),
             ObjectEvent::InitApply(object) => {
-                if self.pending.len() < OBJECTS_MAX {
+                if self.pending.len() < OBJECTS_PER_KIND_MAX {
                     self.pending.insert(object.key, object.value);
                 }
             }
@@ -376,7 +384,7 @@ impl<T: KubernetesObject> ObjectStore<T> {
             }
             ObjectEvent::Apply(object) => {
                 let is_new = !self.current.contains_key(&object.key);
-                if is_new && self.current.len() >= OBJECTS_MAX {
+                if is_new && self.current.len() >= OBJECTS_PER_KIND_MAX {
                     return ObjectChange::Nothing;
                 }
                 let before = self.current.insert(object.key.clone(), object.value);

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 use serde_json::Value;
 
 /// Returns a recorded response as received, including its headers.
-pub(crate) fn answer(name: &str) -> Vec<u8> {
+pub(crate) fn raw_response(name: &str) -> Vec<u8> {
     let file = format!("crates/services/discovery/tests/vectors/kubernetes/{name}.http");
     let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let path = directories
@@ -18,7 +18,7 @@ pub(crate) fn answer(name: &str) -> Vec<u8> {
 
 /// Returns the body of a recorded response.
 pub(crate) fn body(name: &str) -> String {
-    let response = String::from_utf8(answer(name)).expect("recordings are UTF-8");
+    let response = String::from_utf8(raw_response(name)).expect("recordings are UTF-8");
     let (head, mut rest) = response
         .split_once("\r\n\r\n")
         .expect("answers have a head");

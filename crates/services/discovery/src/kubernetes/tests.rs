@@ -37,12 +37,12 @@ impl Server {
         let is_known = head.to_lowercase().contains(&self.authorization);
         let is_found = head.starts_with(&format!("GET {}/api/v1/", self.prefix));
         match fault {
-            Some(fault) => test_recordings::answer(fault),
-            None if !is_known || !is_found => test_recordings::answer("401-expired"),
+            Some(fault) => test_recordings::raw_response(fault),
+            None if !is_known || !is_found => test_recordings::raw_response("401-expired"),
             None if head.contains("watch=true") => {
                 b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec()
             }
-            None => test_recordings::answer("list-empty"),
+            None => test_recordings::raw_response("list-empty"),
         }
     }
 

@@ -45,7 +45,7 @@ impl DnsName {
     }
 
     /// Switches to `address`, which was selected from the `listed` DNS results.
-    pub(super) fn resolve_to(
+    pub(super) fn set_resolved_address(
         &mut self,
         name: &str,
         address: IpAddr,

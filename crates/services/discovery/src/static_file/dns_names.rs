@@ -15,7 +15,7 @@ use std::{
 
 use catalog::{LocalHost, LocalityPolicy, Port};
 use net::{
-    interfaces::source_towards,
+    interfaces::source_address_for,
     resolver::{NameTracker, Resolver},
 };
 use problem::Problem;
@@ -116,7 +116,7 @@ impl DnsNames {
             .set_names(&self.names.keys().map(String::as_str).collect());
         let closing = instances
             .iter()
-            .filter(|instance| instance.service.traits.closes_connections());
+            .filter(|instance| instance.service.tags.closes_connections_on_failure());
         self.closing_services = closing
             .map(|instance| instance.service.name.clone())
             .collect();
@@ -151,7 +151,7 @@ impl DnsNames {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
-            name.resolve_to(
+            name.set_resolved_address(
                 &text,
                 address,
                 self.tracker.resolved_addresses(&text),
@@ -175,7 +175,7 @@ impl DnsNames {
 
     /// The advertised address or, behind NAT, the local address that it maps to.
     fn local_ip(&self) -> IpAddr {
-        source_towards(self.advertise_ip).unwrap_or(self.advertise_ip)
+        source_address_for(self.advertise_ip).unwrap_or(self.advertise_ip)
     }
 
     /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
@@ -192,7 +192,7 @@ impl DnsNames {
                 self.tracker.switch_address(text, address);
                 has_changed = true;
             }
-            if name.former.end_rotation(now) {
+            if name.former.end_rotation_if_overdue(now) {
                 info!(name = text, "the DNS name has stopped rotating");
                 has_changed = true;
             }
@@ -261,19 +261,18 @@ impl DnsNames {
                 locality = locality.or(Some(LocalityPolicy::Host));
             }
         }
-        let mut traits = service.traits.clone();
+        let mut tags = service.tags.clone();
         // Only set this tag where it is needed: Go Sidecar drops an instance if only some instances
         // of its service have tags.
         if self.closing_services.contains(&service.name) {
             let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
-            traits.set_former_addresses(&Vec::from_iter(former));
+            tags.set_former_addresses(&Vec::from_iter(former));
         }
-        if ports == service.port_list() && traits == service.traits && locality == service.locality
-        {
+        if ports == service.port_list() && tags == service.tags && locality == service.locality {
             return false;
         }
         instance.written_ports = Some(written.to_vec());
-        (service.ports, service.traits, service.locality) = (Some(ports), traits, locality);
+        (service.ports, service.tags, service.locality) = (Some(ports), tags, locality);
         true
     }
 

@@ -12,9 +12,10 @@ use tokio::time::Instant;
 
 /// How long an address may refuse all connections before a failover, even though the health check
 /// passes. The check may target another address, or not connect at all.
-const REFUSING_DURATION_MAX: Duration = Duration::from_secs(10);
+const CLOSED_PORTS_FAILOVER_DELAY: Duration = Duration::from_secs(10);
 /// Backoff between rounds of trying all other addresses.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
+const FAILOVER_ROUND_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
 
 /// Combined health check result of all instances that use the DNS name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +65,7 @@ impl DnsNameOutage {
         Self {
             closed_since: None,
             first_address: None,
-            delays: RETRY_BACKOFF,
+            delays: FAILOVER_ROUND_BACKOFF,
             next_trial: now,
         }
     }
@@ -95,7 +96,7 @@ impl DnsNameOutage {
 
         let is_due = match self.closed_since {
             Some(since) => {
-                current.checks == CheckSummary::Failed || now - since >= REFUSING_DURATION_MAX
+                current.checks == CheckSummary::Failed || now - since >= CLOSED_PORTS_FAILOVER_DELAY
             }
             None => {
                 current.checks == CheckSummary::Failed

@@ -10,7 +10,7 @@ use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// Address changes that are at least this far apart count as unrelated.
-const CHANGE_SERIES_GAP: Duration = Duration::from_secs(300);
+const CHANGE_SERIES_GAP_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of address changes in a series that still count as failovers: a failover and its
 /// failback. More changes mean that the name rotates.
 const FAILOVERS_PER_SERIES_MAX: u32 = 2;
@@ -29,15 +29,15 @@ const REMEMBERED_ADDRESSES_MAX: usize = 4;
 pub(super) struct FormerAddresses {
     /// The name's previous addresses, oldest first. Excludes the current one.
     addresses: Vec<IpAddr>,
-    series: Option<ChangeSeries>,
+    series: Option<AddressChangeSeries>,
     /// When the DNS name stops counting as round-robin, unless its address changes again before
     /// then.
     rotates_until: Option<Instant>,
 }
 
-/// A series of address changes, each less than [`CHANGE_SERIES_GAP`] after the previous one.
+/// A series of address changes, each less than [`CHANGE_SERIES_GAP_MAX`] after the previous one.
 #[derive(Debug, Clone, Copy)]
-struct ChangeSeries {
+struct AddressChangeSeries {
     changes: u32,
     last_change: Instant,
     longest_gap: Duration,
@@ -57,26 +57,28 @@ impl FormerAddresses {
     /// Records that DNS has stopped listing the address in use.
     pub(super) fn count_change(&mut self, now: Instant) {
         let series = match self.series {
-            Some(series) if now - series.last_change < CHANGE_SERIES_GAP => ChangeSeries {
-                changes: series.changes.saturating_add(1),
-                last_change: now,
-                longest_gap: series.longest_gap.max(now - series.last_change),
-            },
-            _ => ChangeSeries {
+            Some(series) if now - series.last_change < CHANGE_SERIES_GAP_MAX => {
+                AddressChangeSeries {
+                    changes: series.changes.saturating_add(1),
+                    last_change: now,
+                    longest_gap: series.longest_gap.max(now - series.last_change),
+                }
+            }
+            _ => AddressChangeSeries {
                 changes: 1,
                 last_change: now,
                 longest_gap: Duration::ZERO,
             },
         };
-        let awaited = (series.longest_gap * ROTATION_END_GAP_FACTOR)
-            .clamp(ROTATION_QUIET_TIME_MIN, CHANGE_SERIES_GAP);
-        self.rotates_until = (series.changes > FAILOVERS_PER_SERIES_MAX).then(|| now + awaited);
+        let quiet_time = (series.longest_gap * ROTATION_END_GAP_FACTOR)
+            .clamp(ROTATION_QUIET_TIME_MIN, CHANGE_SERIES_GAP_MAX);
+        self.rotates_until = (series.changes > FAILOVERS_PER_SERIES_MAX).then(|| now + quiet_time);
         self.series = Some(series);
     }
 
     /// Marks the DNS name as no longer rotating if its next address change is overdue. Returns
     /// whether a rotation ended.
-    pub(super) fn end_rotation(&mut self, now: Instant) -> bool {
+    pub(super) fn end_rotation_if_overdue(&mut self, now: Instant) -> bool {
         self.rotates_until.take_if(|until| *until <= now).is_some()
     }
 
@@ -114,7 +116,7 @@ mod tests {
                 former.count_change(now);
                 current = next;
             }
-            former.end_rotation(now);
+            former.end_rotation_if_overdue(now);
             assert!(!former.abandoned_addresses().contains(&address(current)));
             assert!(former.addresses.len() <= REMEMBERED_ADDRESSES_MAX);
             if former.abandoned_addresses().contains(&address(connected)) {

@@ -18,7 +18,7 @@ use sys::text::values::parse_duration;
 /// Maximum number of targets in a file.
 const TARGETS_MAX: usize = 10_000;
 /// Maximum length of a check's argument, a URL or a command line, in bytes.
-const ARGS_BYTES_MAX: usize = 16 << 10;
+const CHECK_ARGS_BYTES_MAX: usize = 16 << 10;
 
 /// One entry of the static file: a service, its health check, and its event listener port.
 #[derive(Default)]
@@ -37,10 +37,10 @@ pub(super) struct RawService {
     pub(super) proxy_mode: String,
     pub(super) weight: Weight,
     pub(super) locality: LocalitySetting,
-    sticky: Setting,
-    backup: Setting,
-    plain_backup: SharedSetting,
-    on_unhealthy: Setting,
+    sticky: BalancingValue,
+    backup: BalancingValue,
+    plain_backup: LenientBalancingValue,
+    on_unhealthy: BalancingValue,
     pub(super) ports: Option<List<RawPort>>,
 }
 
@@ -59,8 +59,8 @@ pub(super) struct RawCheck {
     pub(super) headers: Headers,
     pub(super) interval: DurationText,
     pub(super) timeout: DurationText,
-    pub(super) rise: Count,
-    pub(super) fall: Count,
+    pub(super) rise: RiseFallCount,
+    pub(super) fall: RiseFallCount,
 }
 
 /// Implements `Deserialize` for a JSON object with Go's rules: unknown keys are ignored, the last
@@ -170,7 +170,7 @@ impl RawService {
             status: Status::Unknown,
             weight: self.weight.0,
             locality: self.locality.0,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
         }
     }
 
@@ -178,8 +178,8 @@ impl RawService {
         let mut record =
             self.record_without_balancing("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
         record.id.push_str("any");
-        if let Some(mistake) = self.add_balancing(&mut record).pop() {
-            return Err(mistake.text);
+        if let Some(diagnostic) = self.add_balancing(&mut record).pop() {
+            return Err(diagnostic.text);
         }
         record.validate().map_err(|error| error.to_string())?;
         for (key, text) in [
@@ -209,9 +209,9 @@ impl RawCheck {
         let fields = self.headers.0.iter();
         let fields = fields.map(|(name, value)| name.len() + value.len()).sum();
         for (key, length) in [("Args", self.args.len()), ("Headers", fields)] {
-            if length > ARGS_BYTES_MAX {
+            if length > CHECK_ARGS_BYTES_MAX {
                 return Err(format!(
-                    ".{key}: it is {length} bytes long, more than {ARGS_BYTES_MAX}"
+                    ".{key}: it is {length} bytes long, more than {CHECK_ARGS_BYTES_MAX}"
                 ));
             }
         }
@@ -319,21 +319,21 @@ impl<'de> Deserialize<'de> for Headers {
 
 /// The value of a load-balancing setting, written as a string or a boolean; empty when not given.
 #[derive(Debug, Default)]
-struct Setting(String);
+struct BalancingValue(String);
 
-scalar!(Setting, "a text, true or false",
-    visit_bool(Bool: bool) => |value| Some(Setting(value.to_string())),
-    visit_str(Str: &str) => |text| Some(Setting(text.to_owned()))
+scalar!(BalancingValue, "a text, true or false",
+    visit_bool(Bool: bool) => |value| Some(BalancingValue(value.to_string())),
+    visit_str(Str: &str) => |text| Some(BalancingValue(text.to_owned()))
 );
 
-/// Like [`Setting`], for a key that other tools use too: a value of any other type is ignored.
+/// Like [`BalancingValue`], for a key that other tools use too: a value of any other type is ignored.
 #[derive(Debug, Default)]
-struct SharedSetting(String);
+struct LenientBalancingValue(String);
 
-impl<'de> Deserialize<'de> for SharedSetting {
+impl<'de> Deserialize<'de> for LenientBalancingValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = serde_json::Value::deserialize(deserializer)?;
-        let setting = Setting::deserialize(value).unwrap_or_default();
+        let setting = BalancingValue::deserialize(value).unwrap_or_default();
         Ok(Self(setting.0))
     }
 }
@@ -364,12 +364,12 @@ impl<'de> Deserialize<'de> for LocalitySetting {
 /// A rise or fall count, written as a number or a string and kept as a string; empty when not
 /// given.
 #[derive(Debug, Default)]
-pub(super) struct Count(pub(super) String);
+pub(super) struct RiseFallCount(pub(super) String);
 
-scalar!(Count, "a number of results in a row such as 3",
-    visit_u64(Unsigned: u64) => |number| Some(Count(number.to_string())),
+scalar!(RiseFallCount, "a number of results in a row such as 3",
+    visit_u64(Unsigned: u64) => |number| Some(RiseFallCount(number.to_string())),
     visit_str(Str: &str) => |text| {
-        (text.is_empty() || text.parse::<u32>().is_ok()).then(|| Count(text.to_owned()))
+        (text.is_empty() || text.parse::<u32>().is_ok()).then(|| RiseFallCount(text.to_owned()))
     }
 );
 

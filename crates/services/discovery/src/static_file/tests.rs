@@ -130,7 +130,10 @@ fn untidy_entries_are_accepted_with_remarks() {
         {"Service": {"Name": " a ", "ProxyMode": "TCP", "Ports": port("TCP")}},
         twice, twice,
     ]);
-    let StaticServices { instances, remarks } = content(&text.to_string());
+    let StaticServices {
+        instances,
+        warnings: remarks,
+    } = content(&text.to_string());
     let services = instances.iter().map(|instance| &instance.service);
     let modes = services.map(|service| (&*service.name, &*service.proxy_mode));
     assert_eq!(Vec::from_iter(modes), [("a", "tcp"), ("b", "http")]);
@@ -142,7 +145,10 @@ fn untidy_entries_are_accepted_with_remarks() {
             "static service \"b\" is listed again with the same ports; the first entry is used",
         ]
     );
-    let StaticServices { instances, remarks } = content("null");
+    let StaticServices {
+        instances,
+        warnings: remarks,
+    } = content("null");
     assert_eq!(instances, []);
     let remark = r#"static file "static.json" is null instead of a list, so it has no services"#;
     assert_eq!(remarks, [remark]);
@@ -185,7 +191,7 @@ fn backup_of_another_tool_is_ignored() {
     ] {
         let ports = json!([{"Port": 80, "ServicePort": 9000}]);
         let file = json!([{"Service": {"Name": "a", "Backup": value, "Ports": ports}}]);
-        assert_eq!(parsed(&file)[0].service.traits.is_backup(), is_ours);
+        assert_eq!(parsed(&file)[0].service.tags.is_backup(), is_ours);
     }
 }
 
@@ -592,7 +598,7 @@ fn ports_of_other_hosts_have_one_limit() {
 fn ip_that_is_neither_an_address_nor_a_name_gets_a_remark() {
     let remarks = |ip| {
         let file = json!([{"Service": {"Name": "a", "Ports": [{"Port": 1, "IP": ip}]}}]);
-        content(&file.to_string()).remarks.len()
+        content(&file.to_string()).warnings.len()
     };
     assert_eq!(["db", "DB-1.eu_west.example.", "::1"].map(remarks), [0; 3]);
     assert_eq!(
@@ -642,5 +648,5 @@ async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_befor
     names.changed().await;
     names.track_names(&written, FIRST_LOOKUP_TIMEOUT).await;
     names.apply_addresses(&mut written[0]);
-    assert!(written[0].service.traits.former_addresses().eq([previous]));
+    assert!(written[0].service.tags.former_addresses().eq([previous]));
 }

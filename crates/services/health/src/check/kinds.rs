@@ -92,7 +92,7 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
 ///
 /// Returns `None` if the container declares no TCP port. Ports that were only observed are not
 /// enough: a worker may open a port briefly, and has not failed when it closes it.
-pub(super) fn any_tcp_check(instance: &Instance) -> Option<Check> {
+pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
     ports

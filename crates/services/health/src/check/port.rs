@@ -78,7 +78,7 @@ pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
 /// Whether the [`default_port`] has the well-known container port number of a non-HTTP server. For
 /// an unlabelled container, any of its ports counts: a database image exposes the usual port even
 /// if the server listens on another.
-pub(super) fn is_known_not_http(instance: &Instance) -> bool {
+pub(super) fn has_known_non_http_port(instance: &Instance) -> bool {
     let inside = default_port(instance).map(|port| container_port_of(instance, port));
     let others = instance
         .container_ports
@@ -176,17 +176,17 @@ pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -
         remedy.push(suggest_service_port(call, instance));
     }
     let remedy = remedy.join(" or ");
-    let remark = Diagnostic::new(format!(
+    let diagnostic = Diagnostic::new(format!(
         "{call} is -1 because the instance has no ServicePort {number}; write {remedy}"
     ));
     let (Some(meant), Some(args)) = (ports.first(), &instance.check.args) else {
-        return remark;
+        return diagnostic;
     };
     let [wrong, right] =
         [number, (*meant).into()].map(|port| format!("{} {port} ", protocol.as_str()));
     // Normalise the calls so that a space always follows the number.
     let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
-    remark.set_label(ARGS_LABEL, args.replace(&wrong, &right))
+    diagnostic.set_label(ARGS_LABEL, args.replace(&wrong, &right))
 }
 
 /// Suggests an example template call, and the ServicePort to add so that it works.

@@ -48,9 +48,9 @@ pub(super) fn diagnose_wrong_target(
     let address = Address::parse(&evaluated.text)
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
-    let mistake = find_target_error(&address, kind, instance, defaults)?;
-    let text = format!("the health check connects to {written}, {}", mistake.reason);
-    let remark = match corrected_authority(&mistake, address.port, instance, defaults) {
+    let error = find_target_error(&address, kind, instance, defaults)?;
+    let text = format!("the health check connects to {written}, {}", error.reason);
+    let diagnostic = match corrected_authority(&error, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
             Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS_LABEL, corrected)
@@ -66,9 +66,9 @@ pub(super) fn diagnose_wrong_target(
                 .remove_label(ARGS_LABEL)
         }
     };
-    Some(match mistake.is_certain {
-        true => WrongTarget::Certain(remark),
-        false => WrongTarget::Possible(remark),
+    Some(match error.is_certain {
+        true => WrongTarget::Certain(diagnostic),
+        false => WrongTarget::Possible(diagnostic),
     })
 }
 
@@ -102,8 +102,8 @@ fn find_target_error<'a>(
     if is_data_plane {
         // The check targets the proxy's address. That is no error if the instance uses the host's
         // network and this port: it may listen on all addresses, and respond itself.
-        let may_answer = instance.own_network.is_none() && by_real_port.is_some();
-        return (by_service_port.is_some() && !may_answer).then_some(TargetError {
+        let may_respond_directly = instance.own_network.is_none() && by_real_port.is_some();
+        return (by_service_port.is_some() && !may_respond_directly).then_some(TargetError {
             reason: "the port of its own service, which is routed to any \
                      healthy instance rather than this one",
             meant: by_service_port,
@@ -143,13 +143,13 @@ fn find_target_error<'a>(
 /// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
 /// that the check currently uses.
 fn corrected_authority(
-    mistake: &TargetError<'_>,
+    error: &TargetError<'_>,
     number: u16,
     instance: &Instance,
     defaults: &CheckDefaults,
 ) -> Option<String> {
     let ports = instance.service.port_list();
-    let (port, number) = match mistake.meant.filter(|port| port.service_port != 0) {
+    let (port, number) = match error.meant.filter(|port| port.service_port != 0) {
         Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
         // With only private ports, `{{ host }}` is the container's address, where all its ports are
         // reachable.
@@ -261,14 +261,14 @@ mod tests {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
         let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
-        let (word, remark) = match diagnose_wrong_target(kind, instance, &defaults) {
+        let (word, diagnostic) = match diagnose_wrong_target(kind, instance, &defaults) {
             None => return String::new(),
-            Some(WrongTarget::Certain(remark)) => ("certain", remark),
-            Some(WrongTarget::Possible(remark)) => ("possible", remark),
+            Some(WrongTarget::Certain(diagnostic)) => ("certain", diagnostic),
+            Some(WrongTarget::Possible(diagnostic)) => ("possible", diagnostic),
         };
-        assert!(!remark.text.contains("s3cret"), "{remark}");
-        let ContainerEdit::Label(_, Some(value)) = &remark.edits[0] else {
-            panic!("{remark:?}");
+        assert!(!diagnostic.text.contains("s3cret"), "{diagnostic}");
+        let ContainerEdit::Label(_, Some(value)) = &diagnostic.edits[0] else {
+            panic!("{diagnostic:?}");
         };
         let value = value.replace("{{ host }}:{{ tcp 8080 }}", "RIGHT");
         format!("{word} {value}")

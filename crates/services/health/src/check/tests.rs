@@ -388,7 +388,7 @@ fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
     let mut standalone = tests::instance("a", None, None);
     standalone.guidance.is_unreachable = true;
     let mut member = standalone.clone();
-    member.service.traits.set_project("web");
+    member.service.tags.set_project("web");
     assert!(matches!(planned(&member).0, Check::Tcp { .. }));
     for mut instance in [standalone, member] {
         instance.service.ports = None;

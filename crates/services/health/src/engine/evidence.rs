@@ -5,28 +5,28 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::CheckOutcome;
-use crate::{check::CheckPlan, probe::ProbeFailure, status::CheckEvidence};
+use crate::{check::CheckPlan, probe::ProbeFailure, status::CheckResultReport};
 use discovery::rfc3339_from_now;
 
 /// Maximum length of an instance's output that is shown, in bytes.
 const SHOWN_OUTPUT_BYTES_MAX: usize = 1024;
 
 /// Builds the operator-facing record of a check result, including the known cause of a failure.
-pub(super) fn build_evidence(
+pub(super) fn build_check_result_report(
     outcome: &CheckOutcome,
     plan: &CheckPlan,
     now: Instant,
-) -> CheckEvidence {
+) -> CheckResultReport {
     let has_answered = outcome
         .result
         .as_ref()
-        .is_err_and(ProbeFailure::has_responded);
+        .is_err_and(ProbeFailure::got_server_response);
     let (summary, output) = match (&outcome.result, plan.failure_cause(has_answered)) {
         (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
         (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
     };
-    CheckEvidence {
+    CheckResultReport {
         healthy: outcome.result.is_ok(),
         at: rfc3339_from_now(Duration::ZERO),
         ended: now,

@@ -19,7 +19,7 @@ use crate::{
     listening::{self, ListenFault},
     named_ports::NamedPortTests,
     probe::{Probe, ProbeFailure},
-    status::CheckEvidence,
+    status::CheckResultReport,
 };
 
 /// How long a new container may fail its health checks before the failure is logged.
@@ -28,8 +28,8 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 /// The parts of a [`MonitoredInstance`], besides the check state, that are carried over when the
 /// instance changes.
 #[derive(Default)]
-struct CarriedState {
-    last: Option<CheckEvidence>,
+struct CarriedOverMonitorState {
+    last: Option<CheckResultReport>,
     findings: CheckFindings,
     /// Carried over because a new reporter would log each ongoing problem as resolved, and then as
     /// new.
@@ -73,12 +73,12 @@ impl<P: Probe> HealthChecker<P> {
         let state = self.initial_state(&instance.service, &plan, previous.as_ref(), predecessor);
         let kept = match previous {
             Some(previous) => previous.into_carried_state(&plan),
-            None => CarriedState {
+            None => CarriedOverMonitorState {
                 starting_until: instance
                     .guidance
                     .is_new
                     .then(|| Instant::now() + START_PERIOD),
-                ..CarriedState::default()
+                ..CarriedOverMonitorState::default()
             },
         };
         let monitored = self.start_tasks(instance, plan, state, kept);
@@ -127,7 +127,7 @@ impl<P: Probe> HealthChecker<P> {
         instance: Instance,
         plan: CheckPlan,
         state: CheckState,
-        kept: CarriedState,
+        kept: CarriedOverMonitorState,
     ) -> MonitoredInstance {
         // Outcomes of the previous task may still be queued. The new generation makes
         // `handle_outcome` drop them.
@@ -137,8 +137,8 @@ impl<P: Probe> HealthChecker<P> {
         let (fault, examination) = match container {
             // Discovery already knows on which sockets a project container listens, so they need
             // not be read again here.
-            Some(container) if instance.service.traits.is_in_project() => {
-                (container.fault_in_project(&plan.sockets), None)
+            Some(container) if instance.service.tags.is_in_project() => {
+                (container.find_loopback_only_fault(&plan.sockets), None)
             }
             // Keep the known fault until the container's sockets have been examined again.
             Some(container) => {
@@ -236,8 +236,8 @@ impl MonitoredInstance {
     }
 
     /// Aborts the instance's tasks, and returns the state to carry over to the `next` plan.
-    fn into_carried_state(self, next: &CheckPlan) -> CarriedState {
-        CarriedState {
+    fn into_carried_state(self, next: &CheckPlan) -> CarriedOverMonitorState {
+        CarriedOverMonitorState {
             last: self.last,
             findings: match self.plan.check == next.check {
                 true => self.findings,

@@ -30,13 +30,13 @@ impl MonitoredInstance {
         let failure = self
             .failure_problem()
             .or_else(|| self.connection_refused_problem());
-        let (starting, lasting) = match self.is_starting() {
+        let (starting, after_startup) = match self.is_starting() {
             true => (failure, None),
             false => (None, failure),
         };
         self.start_reporter.set_unlogged(starting);
         self.reporter
-            .set(self.config_problem().into_iter().chain(lasting));
+            .set(self.config_problem().into_iter().chain(after_startup));
     }
 
     /// Whether the instance is in its start period, in which check failures are expected. Always
@@ -74,7 +74,7 @@ impl MonitoredInstance {
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
         Some(if has_edits || is_unusable {
-            self.with_source_fix(problem)
+            self.with_fix_from_discovery(problem)
         } else {
             problem
         })
@@ -100,7 +100,7 @@ impl MonitoredInstance {
                 problem
                     .because(cause)
                     .fix("check its log for the cause of the intermittent failures")
-                    .run(&self.guidance.inspect_command),
+                    .with_command(&self.guidance.inspect_command),
             );
         }
         let output = if last.output.is_empty() {
@@ -126,36 +126,39 @@ impl MonitoredInstance {
                         "{}; its log may show the address that it listens on",
                         fault.remedy
                     ))
-                    .run(&self.guidance.inspect_command),
+                    .with_command(&self.guidance.inspect_command),
             });
         }
         if let Some(default) = plan.default_notice.as_ref().filter(|_| has_answered) {
             let problem = problem.because(format!("{cause}; it has no health check of its own"));
             return Some(match default.edits.is_empty() {
                 true => problem.fix("set the label HealthCheck, or Check in the static file"),
-                false => self.with_source_fix(problem),
+                false => self.with_fix_from_discovery(problem),
             });
         }
         let id = shell_quote(&self.service.id);
         Some(match &plan.check {
             // An unusable check is already reported through its notice.
             Check::Unusable { .. } => return None,
-            _ if is_explained => self.with_source_fix(problem),
+            _ if is_explained => self.with_fix_from_discovery(problem),
             Check::HttpGet { .. } if has_answered || self.guidance.inspect_command.is_empty() => {
-                problem.run(format!("curl -i {}", shell_quote(&plan.check.to_string())))
+                problem.with_command(format!("curl -i {}", shell_quote(&plan.check.to_string())))
             }
-            Check::Tcp { address, .. } if self.guidance.inspect_command.is_empty() => problem.run(
-                format!("nc -vz {} {}", shell_quote(&address.host), address.port),
-            ),
+            Check::Tcp { address, .. } if self.guidance.inspect_command.is_empty() => problem
+                .with_command(format!(
+                    "nc -vz {} {}",
+                    shell_quote(&address.host),
+                    address.port
+                )),
             Check::External { .. } => problem
                 .fix("run the command as the agent's user")
-                .run(plan.check.to_string()),
-            Check::Docker { .. } => problem.run(format!(
+                .with_command(plan.check.to_string()),
+            Check::Docker { .. } => problem.with_command(format!(
                 "docker inspect --format '{{{{json .State.Health}}}}' {id}"
             )),
             _ => problem
                 .fix("read the log of the service")
-                .run(&self.guidance.inspect_command),
+                .with_command(&self.guidance.inspect_command),
         })
     }
 
@@ -169,13 +172,13 @@ impl MonitoredInstance {
     fn base_warning(&self, fault: &'static str) -> Problem {
         let what = self.display_name() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);
-        problem.confidential(&what)
+        problem.with_redacted_headline(&what)
     }
 
     /// Adds the remedy and fix command that the discovery source suggests.
-    fn with_source_fix(&self, problem: Problem) -> Problem {
+    fn with_fix_from_discovery(&self, problem: Problem) -> Problem {
         problem
             .fix(&self.guidance.remedy)
-            .run(&self.guidance.command)
+            .with_command(&self.guidance.command)
     }
 }

@@ -20,8 +20,8 @@ use crate::{
 
 /// Initial and maximum delay between tests of the ports that stand-ins forward to, while some of
 /// them are not open yet.
-const PORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const PORT_BACKOFF_MAX: Duration = Duration::from_secs(3);
+const PORT_TEST_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const PORT_TEST_BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// A message from an instance's check task to the health checker.
 pub(super) enum TaskReport {
@@ -60,7 +60,7 @@ impl<P: Probe> CheckTask<P> {
         policy: CheckPolicy,
     ) {
         let mut schedule = Schedule::new(policy.interval, &self.id);
-        let mut pauses = Backoff::new(PORT_BACKOFF_MIN, PORT_BACKOFF_MAX);
+        let mut pauses = Backoff::new(PORT_TEST_BACKOFF_MIN, PORT_TEST_BACKOFF_MAX);
         // If Docker's own health check has no result yet, there is nothing to report. Discovery
         // sends the instance again once it has one.
         let has_result = !matches!(&check, Check::Docker { health } if health.healthy.is_none());

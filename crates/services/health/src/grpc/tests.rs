@@ -268,13 +268,13 @@ async fn tls_server_is_verified() {
             .map_err(|error| error.to_string())
     };
     assert_eq!(
-        outcome(test_tls::trusting_dialer(), serve().await).await,
+        outcome(test_tls::dialer_trusting_test_ca(), serve().await).await,
         Ok(())
     );
     // The certificate does not carry this name.
     let mut target = serve().await;
     target.address.host = "localhost".to_owned();
-    let error = outcome(test_tls::trusting_dialer(), target)
+    let error = outcome(test_tls::dialer_trusting_test_ca(), target)
         .await
         .unwrap_err();
     assert!(

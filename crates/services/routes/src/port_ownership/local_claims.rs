@@ -223,10 +223,10 @@ impl LocalClaims {
 
     /// Records the workload behind an instance that is going away. Call this before the affected
     /// claims are decided again.
-    pub fn record_instance_end(&mut self, record: &Service, program: Workload<'_>, now: Instant) {
+    pub fn record_instance_end(&mut self, record: &Service, workload: Workload<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
-            for identity in program.identities(record, &claim) {
-                self.reservations.note_release(&claim, identity, now);
+            for identity in workload.identities(record, &claim) {
+                self.reservations.record_release(&claim, identity, now);
             }
         }
     }
@@ -238,7 +238,7 @@ impl LocalClaims {
         &mut self,
         change: &Change,
         is_own: bool,
-        has_rival: impl Fn(&PortClaim) -> bool,
+        has_conflicting_claim: impl Fn(&PortClaim) -> bool,
         now: Now,
     ) -> Vec<PortClaim> {
         let record = &*change.service;
@@ -252,21 +252,21 @@ impl LocalClaims {
             if claim_state != ClaimState::Waiting {
                 let is_reserved = record.is_tombstone()
                     && self.reservations.reserve(&claim, claim_state, change, now);
-                let is_proven = is_reserved || !is_own && has_served(record);
+                let is_proven = is_reserved || !is_own && is_alive_or_draining(record);
                 if is_proven && self.local_state(&claim) == Some(LocalClaimState::Untried) {
                     self.set_claim_state(&claim, LocalClaimState::Holding);
                 }
             }
-            if has_rival(&claim) {
+            if has_conflicting_claim(&claim) {
                 // A waiting claim can only affect conflicting claims that have never passed a
                 // health check, so only decide those again. Otherwise, with many conflicting
                 // claims, each would trigger a new decision for all the others.
-                let is_rival = |own: &&PortClaim| own.conflicts_with(&claim);
+                let is_conflicting = |own: &&PortClaim| own.conflicts_with(&claim);
                 match claim_state {
                     ClaimState::Waiting => {
-                        due.extend(self.untried.iter().filter(is_rival).cloned());
+                        due.extend(self.untried.iter().filter(is_conflicting).cloned());
                     }
-                    _ => due.extend(self.entries.keys().filter(is_rival).cloned()),
+                    _ => due.extend(self.entries.keys().filter(is_conflicting).cloned()),
                 }
                 due.push(claim);
             } else if self.waits.contains(&claim) {
@@ -282,7 +282,7 @@ impl LocalClaims {
     }
 
     /// Returns the claims whose wait has ended by now. They have to be decided again.
-    pub fn take_due(&mut self, now: Instant) -> Vec<PortClaim> {
+    pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<PortClaim> {
         let ended = self
             .waits
             .deadlines()
@@ -294,7 +294,7 @@ impl LocalClaims {
         due
     }
 
-    /// Returns when the next wait ends, so that [`LocalClaims::take_due`] has a claim to return.
+    /// Returns when the next wait ends, so that [`LocalClaims::take_claims_with_expired_wait`] has a claim to return.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
@@ -311,7 +311,7 @@ impl LocalClaims {
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
         records: &[&Service],
-        may_be_junior: impl Fn(&Service) -> bool,
+        may_be_newer: impl Fn(&Service) -> bool,
         now: Instant,
     ) -> bool {
         let before = self.local_state(claim).map(LocalClaimState::claim_state);
@@ -323,25 +323,27 @@ impl LocalClaims {
             true => self.state_after_restart(claim, contenders, now),
             false => self.local_state(claim).unwrap_or(LocalClaimState::Untried),
         };
-        let survey = self.scan_records(claim, contenders, records);
+        let related = self.find_related_claims(claim, contenders, records);
         let reserved = self.reservations_for(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
         // First determine the state that the claim would get if nothing blocked it. Then check
         // whether a conflicting claim blocks it.
         let check = best_check_result(contenders);
-        let wanted = wanted_state(current, check, &survey, &reserved, &wait, now);
+        let wanted = state_if_unblocked(current, check, &related, &reserved, &wait, now);
         // If the service holds the port, or did a moment ago, the claim is not new. It then need
         // not wait for a conflicting holder (rule 1 in the module documentation).
-        let is_established = survey.sibling.is_some() || reserved.own.is_some();
+        let is_established = related.sibling.is_some() || reserved.own.is_some();
         let is_unknown = |own: &LocalClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
-        let may_contend = |holder| is_established || has_unknown_past && may_be_junior(holder);
-        let is_blocked = match survey.holder {
+        let may_contend = |holder| is_established || has_unknown_past && may_be_newer(holder);
+        let is_blocked = match related.holder {
             // Rules 1 and 5 in the module documentation: a new claim waits for the holder, and an
             // established one only if the holder outranks it. Age must not help a new claim, or an
             // old container that starts again would take the port.
-            Some((_, holder)) => !may_contend(holder) || survey.holder_outranks(wanted, contenders),
+            Some((_, holder)) => {
+                !may_contend(holder) || related.holder_outranks(wanted, contenders)
+            }
             // Rule 2: without a holder, only another service's reservation blocks a new claim.
             None => !is_established && reserved.conflicting.is_some(),
         };
@@ -355,7 +357,7 @@ impl LocalClaims {
                 .reservations
                 .transfer_from_former_names(claim, &reserved.former_claims),
             LocalClaimState::Waiting => {
-                let holder = survey.holder.map(|(_, holder)| holder);
+                let holder = related.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
                     // Another service holds the port, so drop this claim's reservation. The
                     // reservation may stem from the tombstones of an older agent version, which
@@ -363,7 +365,7 @@ impl LocalClaims {
                     self.reservations.remove(claim);
                 }
                 self.waits
-                    .insert(claim, wait.updated_for(holder, reserved.conflicting));
+                    .insert(claim, wait.waiting_on(holder, reserved.conflicting));
             }
             LocalClaimState::Untried | LocalClaimState::Acting => {}
         }
@@ -418,7 +420,8 @@ impl LocalClaims {
             // The exception is a port that only this host can reach, on an instance that is not
             // serving. Other hosts have never routed that claim, so it must not start to block the
             // port's owner.
-            let is_doubtful = |port| self.is_host_only_port(record, port) && !has_served(record);
+            let is_doubtful =
+                |port| self.is_host_only_port(record, port) && !is_alive_or_draining(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
         let state = match (announced.min(), self.local_state(claim)) {
@@ -442,7 +445,7 @@ impl LocalClaims {
         state
     }
 
-    fn scan_records<'a>(
+    fn find_related_claims<'a>(
         &self,
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
@@ -452,7 +455,7 @@ impl LocalClaims {
             .iter()
             .map(|own| (&own.service.hostname, &own.service.id));
         let own: BTreeSet<_> = own.collect();
-        let mut survey = RelatedClaims::default();
+        let mut related = RelatedClaims::default();
         for &record in records {
             // Recognise this claim's own instances by host and ID, since their catalog records may
             // still have an old service name or proxy mode.
@@ -460,17 +463,17 @@ impl LocalClaims {
             for (other, claim_state) in self.routable_claims(record) {
                 let holding = (claim_state != ClaimState::Waiting).then_some((claim_state, record));
                 if other == *claim {
-                    survey.sibling = strongest_claim(survey.sibling.into_iter().chain(holding));
-                    if holding.is_some() && !is_own && has_served(record) {
-                        survey.proven = survey.proven.into_iter().chain([claim_state]).min();
+                    related.sibling = strongest_claim(related.sibling.into_iter().chain(holding));
+                    if holding.is_some() && !is_own && is_alive_or_draining(record) {
+                        related.proven = related.proven.into_iter().chain([claim_state]).min();
                     }
                 } else if !is_own && other.conflicts_with(claim) {
-                    survey.has_conflict = true;
-                    survey.holder = strongest_claim(survey.holder.into_iter().chain(holding));
+                    related.has_conflict = true;
+                    related.holder = strongest_claim(related.holder.into_iter().chain(holding));
                 }
             }
         }
-        survey
+        related
     }
 
     fn reservations_for(
@@ -479,13 +482,13 @@ impl LocalClaims {
         contenders: &[LocalClaimant<'_>],
         now: Instant,
     ) -> ClaimReservations {
-        let rivals = self.reservations.conflicting(claim, now);
-        let (of_former_names, of_others): (Vec<_>, Vec<_>) =
-            rivals.partition(|(rival, _)| self.is_former_claim(rival, contenders, now));
+        let conflicting = self.reservations.conflicting(claim, now);
+        let (of_former_names, of_others): (Vec<_>, Vec<_>) = conflicting
+            .partition(|(other, _)| self.is_claim_from_before_rename(other, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
         let of_others = of_others.into_iter().map(|(_, reservation)| *reservation);
         ClaimReservations {
-            own: self.reservations.state_of(claim, now),
+            own: self.reservations.reserved_claim_state(claim, now),
             former_claims: former_claims.collect(),
             conflicting: of_others.max_by_key(|reservation| reservation.until),
         }
@@ -514,7 +517,7 @@ impl LocalClaims {
 
     /// Whether `claim` was recently made by the same workload as one of the `contenders`, before
     /// its service was renamed.
-    fn is_former_claim(
+    fn is_claim_from_before_rename(
         &self,
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
@@ -544,18 +547,18 @@ impl LocalClaims {
 }
 
 /// Returns the state that a claim gets unless a holder or a reservation blocks it.
-fn wanted_state(
+fn state_if_unblocked(
     current: LocalClaimState,
     check: ClaimCheckResult,
-    survey: &RelatedClaims<'_>,
+    related: &RelatedClaims<'_>,
     reserved: &ClaimReservations,
     wait: &ClaimWait,
     now: Instant,
 ) -> LocalClaimState {
     use LocalClaimState::{Acting, Holding, Untried, Waiting};
     let is_renamed = !reserved.former_claims.is_empty();
-    let is_free = survey.holder.is_none() && (is_renamed || wait.is_over(now));
-    match (current, survey.proven.or(reserved.own), check) {
+    let is_free = related.holder.is_none() && (is_renamed || wait.is_over(now));
+    match (current, related.proven.or(reserved.own), check) {
         // A claim that holds the port keeps it even if its check fails. Otherwise its clients would
         // reach another service.
         (Holding | Acting, ..) => current,
@@ -565,10 +568,10 @@ fn wanted_state(
         (Untried, None, ClaimCheckResult::Passed) => Holding,
         // Rule 4 in the module documentation: an instance that has never passed a check gives up
         // the port, so that a conflicting one can try.
-        (Untried, None, ClaimCheckResult::Failed) if survey.has_conflict => Waiting,
+        (Untried, None, ClaimCheckResult::Failed) if related.has_conflict => Waiting,
         // Rule 3 in the module documentation: only a healthy instance takes a free port. Otherwise
         // two failing claims would pass the port back and forth under rule 4.
-        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.next_state(),
+        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.state_after_wait(),
         (Untried | Waiting, None, _) => current,
     }
 }
@@ -622,7 +625,7 @@ impl ClaimWait {
     }
 
     /// Returns the local state of a claim that takes the port after this wait.
-    fn next_state(&self) -> LocalClaimState {
+    fn state_after_wait(&self) -> LocalClaimState {
         match self.is_holder_lost {
             true => LocalClaimState::Acting,
             false => LocalClaimState::Holding,
@@ -631,11 +634,11 @@ impl ClaimWait {
 
     /// Returns this wait updated to wait for `holder` or, if there is none, for the end of
     /// `reservation`. With neither, the wait keeps its deadline.
-    fn updated_for(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
+    fn waiting_on(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
-                has_holder_served: has_served(holder)
+                has_holder_served: is_alive_or_draining(holder)
                     || self.has_holder_served && self.is_waiting_for(holder),
                 ..Self::default()
             },
@@ -659,6 +662,6 @@ fn best_check_result(contenders: &[LocalClaimant<'_>]) -> ClaimCheckResult {
 }
 
 /// Whether the status of an instance shows that it serves or has served.
-fn has_served(record: &Service) -> bool {
+fn is_alive_or_draining(record: &Service) -> bool {
     matches!(record.status, Status::Alive | Status::Draining)
 }

@@ -40,7 +40,11 @@ pub(super) struct Reservations {
 impl Reservations {
     /// If the claim's port is still reserved for its service, returns the claim state that the
     /// service had when it left the port.
-    pub(super) fn state_of(&self, claim: &PortClaim, now: Instant) -> Option<ClaimState> {
+    pub(super) fn reserved_claim_state(
+        &self,
+        claim: &PortClaim,
+        now: Instant,
+    ) -> Option<ClaimState> {
         let own = self.by_claim.get(claim).filter(|own| own.until > now);
         own.map(|own| own.claim_state)
     }
@@ -90,7 +94,7 @@ impl Reservations {
         claim: &PortClaim,
         now: Instant,
     ) -> impl Iterator<Item = (&PortClaim, &Reservation)> {
-        let of_port = self.by_claim.range(claim.first_of_port()..);
+        let of_port = self.by_claim.range(claim.lower_bound_for_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
         current.filter(
@@ -122,7 +126,7 @@ impl Reservations {
     }
 
     /// Records that a workload on this host is giving up a claim.
-    pub(super) fn note_release(
+    pub(super) fn record_release(
         &mut self,
         claim: &PortClaim,
         identity: WorkloadIdentity,

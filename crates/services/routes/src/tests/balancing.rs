@@ -7,7 +7,7 @@ use super::*;
 /// An instance on the host with its name.
 fn labelled(id: &str, created: i128, label: impl FnOnce(&mut Tags)) -> Service {
     let mut service = in_mode("http", instance(id, id, "db", created, &[(9000, 80)]));
-    label(&mut service.traits);
+    label(&mut service.tags);
     service
 }
 
@@ -21,7 +21,7 @@ fn ids(endpoints: &[Endpoint]) -> Vec<&str> {
 
 #[test]
 fn oldest_backup_serves_only_without_a_healthy_primary() {
-    let primary = || labelled("primary", 3, Tags::set_closes_connections);
+    let primary = || labelled("primary", 3, Tags::set_closes_connections_on_failure);
     let host = LocalHost {
         unreachable: ["primary".to_owned()].into(),
         ..LocalHost::default()

@@ -17,7 +17,12 @@ fn only_ports_with_an_alive_instance_are_served() {
         &failed(in_mode("http", service("web", 81))),
     ]);
     assert_eq!(routes.by_port.len(), 2);
-    assert!(routes.served_routes().map(|(port, _)| port).eq([80]));
+    assert!(
+        routes
+            .tcp_routes_with_endpoints()
+            .map(|(port, _)| port)
+            .eq([80])
+    );
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn member(host: &str, name: &str) -> Service {
         PortAccess::Tunnel,
         instance(host, name, name, 1, &[(0, PORT.1)]),
     );
-    service.traits.set_project("db");
+    service.tags.set_project("db");
     service
 }
 
@@ -118,9 +118,9 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
     let [mut first, mut second] = ["there", "here"].map(|host| member(host, "shop/db"));
     second.created = seconds(2);
     let mut accepted = second.clone();
-    first.traits.set_has_data();
-    second.traits.set_has_data();
-    accepted.traits.set_accepted_data_copy();
+    first.tags.set_has_data();
+    second.tags.set_has_data();
+    accepted.tags.set_allows_separate_data_copies();
     assert_eq!(
         hosts(&routes_here(&[first.clone(), accepted]), "shop/db"),
         ["here", "there"]
@@ -159,8 +159,8 @@ fn with_home(host: &str) -> LocalHost {
 fn recorded_home_outranks_age_and_holds_without_an_instance() {
     let [mut older, mut newer] = ["here", "there"].map(|host| member(host, "shop/db"));
     newer.created = seconds(2);
-    older.traits.set_has_data();
-    newer.traits.set_has_data();
+    older.tags.set_has_data();
+    newer.tags.set_has_data();
     let mut state = state("here", [&older, &newer]);
     let there = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -191,14 +191,14 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
     announce(&mut state, with_status(Status::Tombstone, newer));
     let stopped = derive(&mut router, &state, &with_home("there"));
     assert_eq!(stopped.named["shop/db"].availability, Availability::Down);
-    assert!(stopped.routed_tokens().is_empty());
+    assert!(stopped.routed_instance_tokens().is_empty());
     assert_eq!(stopped.homes, moved.homes);
 }
 
 #[test]
 fn port_is_served_once_a_healthy_instance_has_opened_it() {
     let mut refusing = member("here", "shop/db");
-    refusing.traits.set_refusing_ports(&[80, PORT.1]);
+    refusing.tags.set_non_listening_ports(&[80, PORT.1]);
     for (status, is_served) in [(Status::Unhealthy, false), (Status::Alive, true)] {
         let routes = routes_here(&[
             refusing.clone(),
@@ -212,12 +212,12 @@ fn port_is_served_once_a_healthy_instance_has_opened_it() {
 fn fallback_gets_calls_while_no_instance_is_healthy() {
     let marked = |host, status, mark: fn(&mut Tags)| {
         let mut instance = with_status(status, member(host, "shop/db"));
-        mark(&mut instance.traits);
+        mark(&mut instance.tags);
         instance
     };
     let other = |status, mark| marked("there", status, mark);
     let mut refusing = other(Status::Unknown, Tags::set_fallback);
-    refusing.traits.set_refusing_ports(&[PORT.1]);
+    refusing.tags.set_non_listening_ports(&[PORT.1]);
     for (other, expected) in [
         (
             other(Status::Unknown, Tags::set_fallback),
@@ -228,7 +228,10 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
         (other(Status::Unhealthy, Tags::clear_fallback), &["here"]),
         (other(Status::Alive, Tags::clear_fallback), &["there"]),
         (other(Status::Unhealthy, Tags::set_backup), &[]),
-        (other(Status::Unhealthy, Tags::set_closes_connections), &[]),
+        (
+            other(Status::Unhealthy, Tags::set_closes_connections_on_failure),
+            &[],
+        ),
     ] {
         let routes = routes_here(&[
             marked("here", Status::Unhealthy, Tags::set_fallback),

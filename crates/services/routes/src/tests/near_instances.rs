@@ -246,7 +246,7 @@ fn change_that_leaves_the_near_part_as_it_is_starts_no_return() {
 #[test]
 fn proxy_that_reloads_for_each_change_gets_the_end_of_a_return_at_once() {
     let mut cluster = returning(|service| service);
-    let first = cluster.routes_at(0).with_final_weights();
+    let first = cluster.routes_at(0).with_ramp_up_completed();
     let last = cluster.routes_at(10);
     assert_eq!(first.by_port, last.by_port);
     assert!(last.after_ramp_up.is_empty());
@@ -256,7 +256,7 @@ fn proxy_that_reloads_for_each_change_gets_the_end_of_a_return_at_once() {
 fn return_at_a_udp_port_leaves_the_tcp_port_of_its_number_alone() {
     let routes = returning(over_udp).routes_at(0);
     assert_about(percent(&routes.udp[&80], "a1"), 17);
-    assert!(routes.with_final_weights().by_port.is_empty());
+    assert!(routes.with_ramp_up_completed().by_port.is_empty());
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn end_of_a_return_has_the_instances_of_unreachable_hosts_in_reserve() {
         unreachable: ["d1".to_owned()].into(),
         ..LocalHost::default()
     });
-    let routes = cluster.routes_at(0).with_final_weights();
+    let routes = cluster.routes_at(0).with_ramp_up_completed();
     assert_eq!(hostnames(&routes.by_port[&80].reserve), ["c1", "d1"]);
 }
 

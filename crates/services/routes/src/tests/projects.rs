@@ -7,8 +7,8 @@ use super::*;
 
 fn database(name: &str, services: &str) -> Service {
     let mut service = instance("there", "a", name, 1, &[]);
-    service.traits.set_project(services);
-    service.traits.set_has_data();
+    service.tags.set_project(services);
+    service.tags.set_has_data();
     service
 }
 

@@ -51,7 +51,7 @@ fn any_service() -> impl Strategy<Value = Service> {
                 proxy_mode: mode.into(),
                 weight: None,
                 locality: None,
-                traits: catalog::Tags::default(),
+                tags: catalog::Tags::default(),
                 status,
             },
         )

@@ -11,7 +11,7 @@ fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
         instance(host, id, "shop/api", 1, &[(0, 8000)]),
     );
     let mut service = at_ip(&format!("172.18.0.{last}"), with_status(status, service));
-    service.traits.set_project("api");
+    service.tags.set_project("api");
     service
 }
 

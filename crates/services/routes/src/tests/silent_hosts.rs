@@ -1,18 +1,18 @@
 //! Routes while the host `away` is silent.
 
-use catalog::{ExpiryPolicy, SILENCE_GRACE, StickyMode, Tags, TunnelHost, TunnelKey};
+use catalog::{ExpiryPolicy, SILENT_HOST_GRACE_PERIOD, StickyMode, Tags, TunnelHost, TunnelKey};
 
 use super::*;
 
 fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
     let mut service = in_mode("http", instance(host, host, "db", 1, &[(9000, 80)]));
-    label(&mut service.traits);
+    label(&mut service.tags);
     service
 }
 
 fn end_stage(state: &mut CatalogState) {
     let monotonic = state.next_expiry().unwrap();
-    assert!(monotonic <= Instant::now() + SILENCE_GRACE);
+    assert!(monotonic <= Instant::now() + SILENT_HOST_GRACE_PERIOD);
     state.expire(Now { monotonic, ..now() });
 }
 
@@ -74,7 +74,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
         (sticky(StickyMode::OwnCookie), "here", true),
         (sticky(StickyMode::Client), "here", true),
     ] {
-        let mut outage = Outage::of(&[on("away", Tags::set_closes_connections), other]);
+        let mut outage = Outage::of(&[on("away", Tags::set_closes_connections_on_failure), other]);
         let kept = Vec::from_iter(is_kept.then_some("away"));
         assert_eq!(outage.seen(), (vec![used], kept.clone(), true));
         end_stage(&mut outage.state);
@@ -96,7 +96,7 @@ fn time_a_failed_check_and_a_promotion_end_the_wait() {
     ];
     for end in ends {
         let mut outage = Outage::of(&[
-            on("away", Tags::set_closes_connections),
+            on("away", Tags::set_closes_connections_on_failure),
             on("here", Tags::set_backup),
         ]);
         end_stage(&mut outage.state);

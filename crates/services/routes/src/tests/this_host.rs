@@ -37,7 +37,7 @@ fn port_is_steered_while_the_host_allows_it() {
         };
         let routes = derive(&mut router, &state, &host);
         let preferred = routes.by_port[&80].placement.preferred_interception();
-        assert_eq!(preferred == Some(Intake::Steered), can_steer);
+        assert_eq!(preferred == Some(InterceptionMode::Steered), can_steer);
     }
 }
 
@@ -54,13 +54,13 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
     for (service, expected) in [
         (
             instance("there", "1", "web", 1, &[(80, 80), (81, 8081)]),
-            Intake::Redirected,
+            InterceptionMode::Redirected,
         ),
         (
             instance("there", "1", "web", 1, &[(80, 8080), (81, 80)]),
-            Intake::Direct,
+            InterceptionMode::Direct,
         ),
-        (at_ip("127.0.0.1", private), Intake::Direct),
+        (at_ip("127.0.0.1", private), InterceptionMode::Direct),
     ] {
         let routes = derive(&mut Router::default(), &state("here", [&service]), &host);
         let placement = routes.by_port[&80].placement;

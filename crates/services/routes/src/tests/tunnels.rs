@@ -134,7 +134,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             &["there"],
             0,
         ),
-        (own(|own| own.traits.set_any_locality()), &there, both, 0),
+        (own(|own| own.tags.set_any_locality()), &there, both, 0),
         (
             own(|own| own.locality = Some(LocalityPolicy::Zone)),
             &there,
@@ -142,7 +142,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             0,
         ),
         (
-            own(|own| own.traits.set_sticky(&StickyMode::Client)),
+            own(|own| own.tags.set_sticky(&StickyMode::Client)),
             &there,
             both,
             0,
@@ -279,7 +279,10 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
     let mut state = state("here", &services);
     state.set_tunnel_host("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
-    assert_eq!((routes.served_routes().count(), routes.udp.len()), (2, 1));
+    assert_eq!(
+        (routes.tcp_routes_with_endpoints().count(), routes.udp.len()),
+        (2, 1)
+    );
     let routes = routes.without_tunnels();
     assert!(routes.by_port.keys().eq([&2]) && routes.udp.is_empty());
     assert!(routes.by_port[&2].is_vacant());

@@ -19,7 +19,8 @@ fn elsewhere() -> Option<ClientAddresses> {
 }
 
 fn access(token: Option<&str>, token_reads: bool) -> AccessPolicy {
-    let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::single(token).unwrap())).1);
+    let tokens_rx =
+        token.map(|token| watch::channel(Arc::new(ApiTokens::from_single_token(token).unwrap())).1);
     let names = ["localhost", "web-01", "web-01.local", "*.example.com"];
     AccessPolicy::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
 }
@@ -73,11 +74,11 @@ fn changes_require_a_local_client_or_a_token() {
 
 #[test]
 fn no_token_is_accepted_before_the_first_is_loaded() {
-    let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
+    let (tokens_tx, tokens_rx) = watch::channel(Arc::new(ApiTokens::default()));
     let access = AccessPolicy::new(Some(tokens_rx), false, vec![]);
     let drain = || access.authorize(elsewhere(), &head("POST", DRAIN, &[BEARER]));
     assert_eq!(drain(), Err(AccessError::WrongToken));
-    tokens_tx.send_replace(Arc::new(Tokens::single(TOKEN).unwrap()));
+    tokens_tx.send_replace(Arc::new(ApiTokens::from_single_token(TOKEN).unwrap()));
     assert_eq!(drain(), Ok(()));
 }
 

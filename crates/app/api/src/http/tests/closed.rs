@@ -1,7 +1,7 @@
 //! Tests of a host that is closed to clients with public addresses.
 
 use super::*;
-use crate::api_tokens::Tokens;
+use crate::api_tokens::ApiTokens;
 
 const TOKEN: &str = "0123456789abcdef0123";
 const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef0123");
@@ -11,7 +11,8 @@ const OVERVIEW: &str = "/api/v2/overview";
 
 fn host(token: Option<&str>, is_closed: bool) -> (Arc<RequestHandler>, Agent) {
     let (mut api, agent) = api(empty());
-    let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::single(token).unwrap())).1);
+    let tokens_rx =
+        token.map(|token| watch::channel(Arc::new(ApiTokens::from_single_token(token).unwrap())).1);
     let access = AccessPolicy::new(tokens_rx, false, vec!["web-01".to_owned()]);
     api.access = Arc::new(access.with_closed_to_public(is_closed));
     let handler = RequestHandler::new(api, WATCHERS, CancellationToken::new());

@@ -23,7 +23,7 @@ pub(super) fn done(
         is_host_drained: false,
     };
     DrainOutcome::Done {
-        done,
+        result: done,
         drains_revision: 2,
         applied_rx,
     }
@@ -51,7 +51,7 @@ async fn drain_returns_its_end_and_the_confirmations() {
     let reply = post(path, |request| {
         assert_eq!(request.id, "a/1");
         let timeout = Some(Duration::from_secs(600));
-        assert_eq!(request.order, DrainOperation::Drain { timeout });
+        assert_eq!(request.operation, DrainOperation::Drain { timeout });
         assert_eq!(request.wait, Some(Duration::from_secs(30)));
         let (applied_tx, applied_rx) = oneshot::channel();
         let confirmed = ["web-01", "web-02"].map(|host| Confirmation {
@@ -81,7 +81,7 @@ async fn drain_returns_its_end_and_the_confirmations() {
 async fn undrain_returns_the_new_status() {
     let reply = post("/api/v2/instances/1/undrain", |request| {
         assert_eq!(
-            (&request.order, request.wait),
+            (&request.operation, request.wait),
             (&DrainOperation::Undrain, None)
         );
         done("web", Status::Unhealthy, None, None)

@@ -37,14 +37,15 @@ fn started(snapshot: Snapshot) -> (Arc<RequestHandler>, Agent) {
 impl Agent {
     async fn obey(&mut self) -> DrainOperation {
         let request = self.host_drain_rx.recv().await.unwrap();
-        let host = (request.order != DrainOperation::Undrain).then_some(HostDrain { until: None });
+        let host =
+            (request.operation != DrainOperation::Undrain).then_some(HostDrain { until: None });
         let kept = StoredDrains {
             revision: 1,
             host,
             ..StoredDrains::default()
         };
         request.reply_tx.send(kept).unwrap();
-        request.order
+        request.operation
     }
 
     /// Responds to a confirmation request on behalf of the second host. Returns the number of

@@ -134,7 +134,7 @@ async fn explanations_are_limited_and_closed_to_other_origins() {
     assert_eq!(reply.header("access-control-allow-origin"), "");
     let foreign = handler.get_with(path, "host", "other.example").await;
     assert_eq!(foreign.status, 421);
-    let _busy = handler.explanations.try_acquire_many(2).unwrap();
+    let _busy = handler.explain_permits.try_acquire_many(2).unwrap();
     handler.get(path).await.assert_error(503, "too many");
 }
 

@@ -4,9 +4,9 @@
 use std::time::SystemTime;
 
 use catalog::{Fingerprint, Timestamp};
-use history::{Event, Incident, RosterAction};
+use history::{Event, EventKind, RosterAction};
 
-use keys::roster::{self, HostAction};
+use keys::roster::{self, ActionRecord};
 
 use crate::{
     http::Api,
@@ -16,12 +16,12 @@ use crate::{
 /// Returns the admissions response with all its lists empty. Only the field `exclusion` may be set:
 /// it says why this host does not have its cluster's keys.
 pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
-    let exclusion = match api.member_commands() {
+    let exclusion = match api.agent_command_channels() {
         Ok(member) => {
             let keys = member.keys.as_ref();
             keys.and_then(|keys| Some(keys.require_membership().err()?.to_string()))
         }
-        Err(refusal) => Some(refusal.to_owned()),
+        Err(rejection) => Some(rejection.to_owned()),
     };
     Admissions {
         exclusion,
@@ -31,13 +31,13 @@ pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
 
 pub(super) fn build(api: &Api) -> Admissions {
     let Some(keys) = api
-        .member_commands()
+        .agent_command_channels()
         .ok()
         .and_then(|member| member.keys.as_ref())
     else {
         return admissions_without_lists(api);
     };
-    let trust = keys.trust();
+    let trust = keys.trust_state();
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
         name: expulsion.host.clone(),
         fingerprints: expulsion
@@ -93,7 +93,7 @@ pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Inv
         roster::InvitationState::Expired => InvitationState::Expired,
         roster::InvitationState::Cancelled => InvitationState::Cancelled,
     };
-    let admitted = |act: &HostAction| AdmittedHost {
+    let admitted = |act: &ActionRecord| AdmittedHost {
         name: act.host.clone(),
         fingerprint: act.fingerprint.to_string(),
         at: act.at,
@@ -113,7 +113,7 @@ pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Inv
 pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
     let mut events = Vec::new();
     let mut add = |at, host: &str, action, by: &str, fingerprints: &[String]| {
-        let incident = Incident::Roster {
+        let incident = EventKind::Roster {
             action,
             by: by.to_owned(),
             fingerprints: fingerprints.to_vec(),

@@ -27,7 +27,7 @@ use tokio::{
 
 use crate::{
     http::streaming::ChunkSource,
-    schema::{self, Changes, Reset, encode},
+    schema::{self, Changes, ResetEvent, encode},
 };
 
 /// Maximum number of changes that are kept.
@@ -232,7 +232,7 @@ impl EventLog {
     /// stream continues.
     fn encode_reset(&self, number: u64) -> String {
         let last = self.change_id(number);
-        self.encode_event(number, "reset", &encode(&Reset { last }))
+        self.encode_event(number, "reset", &encode(&ResetEvent { last }))
     }
 
     async fn record_changes(&self, mut changes: Cursor<Change>) {
@@ -287,7 +287,7 @@ impl EventLog {
 
 impl Subscriber {
     /// Takes the next events of each topic, and advances the cursors.
-    fn take_events(&mut self) {
+    fn queue_next_events(&mut self) {
         // Marked as seen before reading, so that a later event wakes this task again.
         self.wakeups_rx.mark_unchanged();
         let journals = self.log.journals_tx.borrow();
@@ -313,7 +313,7 @@ impl Subscriber {
 impl ChunkSource for Subscriber {
     async fn next(&mut self) -> Option<Bytes> {
         while self.pending.is_empty() {
-            self.take_events();
+            self.queue_next_events();
             if self.pending.is_empty() {
                 self.wakeups_rx.changed().await.ok()?;
             }

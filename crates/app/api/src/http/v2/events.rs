@@ -12,7 +12,7 @@ use crate::{
         request_handler::RequestHandler,
         response::{self, HandlerResult},
     },
-    schema::{Hello, encode},
+    schema::{HelloEvent, encode},
 };
 
 const SSE_CONTENT_TYPE: &str = "text/event-stream";
@@ -41,9 +41,9 @@ impl RequestHandler {
         let resume = head.headers.get("last-event-id");
         let resume = resume.and_then(|id| id.to_str().ok());
         let resume = resume.or_else(|| query.get("last_event_id"));
-        let (log, snapshot) = (&self.api.event_log, &self.document_cache.latest().snapshot);
+        let (log, snapshot) = (&self.api.event_log, &self.response_cache.latest().snapshot);
         let hello = |last| {
-            encode(&Hello {
+            encode(&HelloEvent {
                 epoch: log.epoch.clone(),
                 last,
                 version: snapshot.changes,

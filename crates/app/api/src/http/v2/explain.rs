@@ -15,7 +15,7 @@ use crate::{
         proxy_response,
         request_handler::RequestHandler,
         response::{HandlerResult, reject},
-        response_cache::CachedBodies,
+        response_cache::SnapshotBodyCache,
         routes_response,
     },
     schema::{Instance, encode},
@@ -28,38 +28,38 @@ impl RequestHandler {
     /// Handles a request for an explanation. Like `/api/v2/local`, it is not open to pages of other
     /// origins.
     pub(super) async fn explain(&self, subject: String, head: &Parts) -> HandlerResult {
-        let turn = self.explanations.clone().acquire_owned();
-        let Ok(Ok(permit)) = tokio::time::timeout(EXPLAIN_PERMIT_TIMEOUT, turn).await else {
+        let acquire = self.explain_permits.clone().acquire_owned();
+        let Ok(Ok(permit)) = tokio::time::timeout(EXPLAIN_PERMIT_TIMEOUT, acquire).await else {
             let message = "too many explanations at once; try again later";
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
-        let (api, documents) = (self.api.clone(), self.document_cache.latest());
+        let (api, bodies) = (self.api.clone(), self.response_cache.latest());
         let client = head.extensions.get::<ClientAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
         let audience = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
-            let (_permit, sources) = (permit, (api.clone(), documents.clone()));
-            let mut world = run_blocking_work(move || {
+            let (_permit, sources) = (permit, (api.clone(), bodies.clone()));
+            let mut context = run_blocking_work(move || {
                 build_context(&sources.0, &sources.1, api_port, audience)
             })
             .await;
-            let snapshot = &documents.snapshot;
-            let elsewhere = world.select_remote_instances(&subject).into_iter();
+            let snapshot = &bodies.snapshot;
+            let elsewhere = context.select_remote_instances(&subject).into_iter();
             let elsewhere =
                 elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
-            world.failures = api
+            context.failures = api
                 .fetch_check_failures(snapshot, elsewhere, audience)
                 .await;
             if let Some(engine) = api
                 .engine
                 .as_ref()
-                .filter(|_| world.is_unknown_subject(&subject))
+                .filter(|_| context.is_unknown_subject(&subject))
             {
-                world.containers = engine.list_containers().await;
+                context.containers = engine.list_containers().await;
             }
-            run_blocking_work(move || encode(&explain(&subject, &world))).await
+            run_blocking_work(move || encode(&explain(&subject, &context))).await
         });
         match explaining.await {
             Ok(document) => Ok(uncached_json(document)),
@@ -70,13 +70,13 @@ impl RequestHandler {
 
 fn build_context(
     api: &Api,
-    documents: &CachedBodies,
+    bodies: &SnapshotBodyCache,
     api_port: u16,
     audience: Audience,
 ) -> ExplainContext {
-    let (snapshot, routes) = (&documents.snapshot, api.views_rx.borrow().routes.clone());
+    let (snapshot, routes) = (&bodies.snapshot, api.views_rx.borrow().routes.clone());
     ExplainContext {
-        overview: overview::build(api, snapshot, documents.counts()),
+        overview: overview::build(api, snapshot, bodies.counts()),
         instances: Vec::from_iter(
             snapshot
                 .services_including_departed()

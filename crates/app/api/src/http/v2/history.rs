@@ -8,7 +8,7 @@ use std::{
 use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
-    EVENT_RETENTION, Incident,
+    EVENT_RETENTION, EventKind,
     collect::{EVENTS_MAX, HistoryQuery},
     merge::merge,
 };
@@ -28,12 +28,12 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
     let since = now.unwrap_or_default().as_secs();
     let since = since.saturating_sub(within.unwrap_or(EVENT_RETENTION).as_secs());
     let service = query.get("service");
-    let question = HistoryQuery {
+    let history_query = HistoryQuery {
         service: service.map(str::to_owned),
         since,
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
-    let mut collected = api.history.collect(&snapshot, &question).await;
+    let mut collected = api.history.collect(&snapshot, &history_query).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
         let events = admissions::history_events(&admissions::build(api), since);
@@ -44,7 +44,7 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
     let mut events = merge(&collected.reports, service, EVENTS_MAX);
     if api.access.audience_of(head) == Audience::Anonymous {
         for merged in &mut events {
-            if let Incident::Instance {
+            if let EventKind::Instance {
                 reason: Some(evidence),
                 ..
             } = &mut merged.event.incident

@@ -18,7 +18,7 @@ use memberlist::{Member, NodeState};
 use sys::version::Version;
 use tokio::sync::watch;
 
-use crate::schema::{self, Counts, Host, HostCounts, HostKind, HostState};
+use crate::schema::{self, Host, HostCounts, HostKind, HostState, InstanceCounts};
 use cluster_state::member_meta::{Kind, MemberMeta};
 use routes::View;
 
@@ -226,7 +226,7 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
         last_heard: last_heard.map(|time| time.to_string()),
         last_updated: last_updated.map(|time| time.to_string()),
         last_changed: records.and_then(|records| if_set(records.last_changed)),
-        instances: Counts::from_instances(snapshot, instances.chain(unrecorded)),
+        instances: InstanceCounts::from_instances(snapshot, instances.chain(unrecorded)),
         down_instances: down.iter().map(|instance| instance.id.clone()).collect(),
     }
 }
@@ -238,7 +238,7 @@ fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
         Some(records) if records.live_records().next().is_some() => HostState::Alive,
         // The host counts as having left if it announced the removal of all its instances itself,
         // and this agent inferred none.
-        Some(records) if records.origin_records().count() == records.services().len() => {
+        Some(records) if records.records_as_written().count() == records.services().len() => {
             HostState::Left
         }
         _ => HostState::Dead,

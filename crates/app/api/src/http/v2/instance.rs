@@ -14,7 +14,7 @@ use crate::{
         response::{HandlerResult, reject},
         routes_response,
     },
-    schema::{Instance, InstanceDetail, InstanceRoute, RouteObstacle, encode},
+    schema::{Instance, InstanceDetail, InstanceRoute, UnroutedReason, encode},
 };
 
 /// Handles a request for an instance. The response has no entity tag: the result of a health check
@@ -68,7 +68,7 @@ fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -
     let addresses =
         ports.filter_map(|port| Some(SocketAddr::new(Service::address_of(port)?, port.port)));
     let called = addresses.filter(|address| {
-        proxy.has_been_reached(
+        proxy.has_instance_been_called(
             &service.name,
             view.host.local_address_for(Protocol::Tcp, *address),
         )
@@ -78,7 +78,7 @@ fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -
 
 /// Returns why a port is not routed to an instance, as an identifier and as a sentence; `None` if
 /// it is routed.
-fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteObstacle, String)> {
+fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(UnroutedReason, String)> {
     let is_instance = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
     let is_endpoint = |endpoint: &Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     let route = routes.by_port.get(&port);
@@ -88,16 +88,16 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteO
     if !service.is_alive() {
         let status = service.status;
         let message = format!("only alive instances are routed, this one is {status}");
-        return Some((RouteObstacle::NotAlive, message));
+        return Some((UnroutedReason::NotAlive, message));
     }
     if route.is_some_and(|route| route.reserve.iter().any(is_endpoint)) {
         let message = "the clients of this host use nearer instances; this one is in reserve";
-        return Some((RouteObstacle::Reserve, message.to_owned()));
+        return Some((UnroutedReason::Reserve, message.to_owned()));
     }
     let balancing = route.and_then(|route| route.balancing.as_ref());
     if balancing.is_some_and(|balancing| balancing.standby.iter().any(is_endpoint)) {
         return Some((
-            RouteObstacle::Standby,
+            UnroutedReason::Standby,
             "it is a backup, and another instance is healthy".to_owned(),
         ));
     }
@@ -105,7 +105,7 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteO
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) else {
         let message = "this agent has not computed its route yet: the instance or the agent may have just started";
-        return Some((RouteObstacle::Pending, message.to_owned()));
+        return Some((UnroutedReason::Pending, message.to_owned()));
     };
     Some((routes_response::to_api_reason(reason), reason.to_string()))
 }

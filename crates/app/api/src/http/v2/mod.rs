@@ -48,7 +48,7 @@ use super::{
     query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
     response::{self, HandlerResult, json, reject},
-    response_cache::{CachedBodies, CatalogBodyKind, ServiceBodyKind},
+    response_cache::{CatalogBodyKind, ServiceBodyKind, SnapshotBodyCache},
     routes_response, service_responses,
 };
 use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
@@ -220,15 +220,15 @@ impl RequestHandler {
     /// Returns the entity tag of a response built from a snapshot. It contains the snapshot's
     /// version, not its change count: a refresh alters timestamps in the response without counting
     /// as a change.
-    fn etag(&self, documents: &CachedBodies) -> String {
+    fn etag(&self, bodies: &SnapshotBodyCache) -> String {
         let epoch = &self.api.event_log.epoch;
-        let (catalog, routes) = documents.version();
+        let (catalog, routes) = bodies.version();
         format!("\"{epoch}-{catalog}-{routes}\"")
     }
 
     fn overview_response(&self) -> Response {
-        let documents = self.document_cache.latest();
-        let overview = overview::build(&self.api, &documents.snapshot, documents.counts());
+        let bodies = self.response_cache.latest();
+        let overview = overview::build(&self.api, &bodies.snapshot, bodies.counts());
         uncached_json(encode(&overview))
     }
 
@@ -239,23 +239,23 @@ impl RequestHandler {
 
     /// Responds with a cached body that covers the whole catalog, or with `304 Not Modified`.
     async fn cached_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
-        let tag = self.etag(&self.document_cache.latest());
+        let tag = self.etag(&self.response_cache.latest());
         if response::has_matching_etag(head, &tag) {
             return response::not_modified(&tag);
         }
         let accepts_gzip = response::accepts_gzip(head);
-        let (documents, content) = self.document_cache.get(kind, accepts_gzip).await;
-        response::encoded_json(content, Some(&self.etag(&documents)))
+        let (bodies, content) = self.response_cache.get(kind, accepts_gzip).await;
+        response::encoded_json(content, Some(&self.etag(&bodies)))
     }
 
     fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
         QueryParameters::parse(head, &[])?;
-        let documents = self.document_cache.latest();
-        let Some(content) = documents.service_body(ServiceBodyKind::Instances, name) else {
+        let bodies = self.response_cache.latest();
+        let Some(content) = bodies.service_body(ServiceBodyKind::Instances, name) else {
             let message = format!("no instances of {name} found");
             return reject(StatusCode::NOT_FOUND, message);
         };
-        let tag = self.etag(&documents);
+        let tag = self.etag(&bodies);
         Ok(response::conditional_response(head, &tag, || json(content)))
     }
 
@@ -266,7 +266,7 @@ impl RequestHandler {
         if service.is_none() && host.is_none() && status.is_none() {
             return Ok(self.cached_response(CatalogBodyKind::Instances, head).await);
         }
-        let documents = self.document_cache.latest();
+        let bodies = self.response_cache.latest();
         let is_wanted = |record: &&Arc<Service>| {
             service.is_none_or(|service| record.name == service)
                 && host.is_none_or(|host| record.hostname == host)
@@ -274,14 +274,14 @@ impl RequestHandler {
         };
         Ok(response::conditional_response(
             head,
-            &self.etag(&documents),
+            &self.etag(&bodies),
             || {
-                let services = documents
+                let services = bodies
                     .snapshot
                     .services_including_departed()
                     .filter(is_wanted);
                 json(service_responses::encode_instances(
-                    &documents.snapshot,
+                    &bodies.snapshot,
                     None,
                     services,
                 ))
@@ -292,7 +292,7 @@ impl RequestHandler {
     fn handle_routes(&self, head: &Parts) -> Response {
         // Read the version before the routes. The response promises routes that are at least as new
         // as its version, so the version may be slightly too old, but never too new.
-        let version = self.document_cache.latest().snapshot.changes;
+        let version = self.response_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {
             version,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::uncached_json;
 use crate::{
     http::{request_handler::RequestHandler, response::HandlerResult},
-    schema::{Container, Named, encode},
+    schema::{Container, NameLookupResponse, encode},
 };
 
 /// Timeout for listing the Docker daemon's containers.
@@ -54,12 +54,12 @@ impl RequestHandler {
             service: record.name.clone(),
             status: Some(record.status.into()),
         });
-        let trouble = listing.err();
-        Ok(uncached_json(encode(&Named {
+        let listing_error = listing.err();
+        Ok(uncached_json(encode(&NameLookupResponse {
             instances,
             container,
             removed,
-            trouble,
+            trouble: listing_error,
         })))
     }
 
@@ -88,8 +88,8 @@ impl RequestHandler {
         };
         let until = Instant::now() + within;
         // Explanations and name lookups share one limit on concurrent Docker requests.
-        let turn = timeout(within, self.explanations.acquire()).await;
-        let _permit = turn.map_err(|_| "too many requests at once")?;
+        let acquired = timeout(within, self.explain_permits.acquire()).await;
+        let _permit = acquired.map_err(|_| "too many requests at once")?;
         let within = until.saturating_duration_since(Instant::now());
         let listing =
             diagnose_containers(&engine.endpoint, &engine.naming, &engine.resolver, within);

@@ -16,13 +16,13 @@ use problem::Severity;
 /// Returns the agent's status. It is redacted for every client, because all clients share the same
 /// status events.
 pub(super) fn redacted_agent_status(api: &Api) -> AgentStatus {
-    let awaited = api.ready_rx.borrow().clone();
+    let pending = api.ready_rx.borrow().clone();
     let problems = api.local.problems_for(Audience::Anonymous);
     let failures = problems.iter();
     let failures = failures.filter(|problem| problem.severity == Severity::Failed);
     AgentStatus {
-        ready: awaited.is_empty(),
-        awaited: awaited.into_iter().map(str::to_owned).collect(),
+        ready: pending.is_empty(),
+        awaited: pending.into_iter().map(str::to_owned).collect(),
         encrypted: Some((api.encrypted)()),
         trouble: Vec::from_iter(failures.map(|problem| format!("{}: {problem}", problem.part))),
         problems: Some(problems.len()),

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{event_log::EventTopic, overview};
 use crate::{
     http::Api,
-    schema::{AgentEvent, Traffic, TrafficPort, encode},
+    schema::{AgentEvent, ServicePortTraffic, TrafficEvent, encode},
 };
 
 /// Interval between the SSE comment lines by which clients can detect a dead connection.
@@ -28,7 +28,7 @@ const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval between `traffic` events is at least this many times as long as it takes to collect
 /// their statistics. Collecting is slow for a large data plane.
-const TRAFFIC_INTERVAL_TO_WORK_RATIO: u32 = 10;
+const TRAFFIC_INTERVAL_PER_COLLECT_TIME: u32 = 10;
 /// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
@@ -104,18 +104,18 @@ async fn publish_traffic_events(api: &Api) {
         let (began, routes) = (Instant::now(), api.views_rx.borrow().routes.clone());
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
-        let port = |(service_port, traffic)| TrafficPort {
+        let port = |(service_port, traffic)| ServicePortTraffic {
             service_port,
             service: String::new(),
             udp: false,
             traffic,
         };
-        let named = |(service, (protocol, number), traffic)| TrafficPort {
+        let named = |(service, (protocol, number), traffic)| ServicePortTraffic {
             service,
             udp: protocol == Protocol::Udp,
             ..port((number, traffic))
         };
-        let data = encode(&Traffic {
+        let data = encode(&TrafficEvent {
             at: SystemTime::now().into(),
             trouble: traffic.error,
             ports: traffic.ports.into_iter().map(port).collect(),
@@ -124,7 +124,7 @@ async fn publish_traffic_events(api: &Api) {
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(EventTopic::Traffic, event);
         let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
-        let interval = transfer.max(took * TRAFFIC_INTERVAL_TO_WORK_RATIO);
+        let interval = transfer.max(took * TRAFFIC_INTERVAL_PER_COLLECT_TIME);
         sleep_until(began + interval.max(TRAFFIC_EVENT_INTERVAL_MIN)).await;
     }
 }

@@ -23,19 +23,19 @@ impl RequestHandler {
         let index = SUMMARY_WINDOWS.iter().position(|(name, _)| *name == window);
         let index =
             index.ok_or_else(|| invalid_parameter("window", window, "10s, 1m, 10m or 1h"))?;
-        let question = TrafficQuery::new(
+        let traffic_query = TrafficQuery::new(
             SUMMARY_WINDOWS[index].1,
             query.get("service").map(str::to_owned),
         );
         // A summary for a single service is not cached.
         let unshared = Mutex::default();
-        let slot = question.service.as_ref().map(|_| &unshared);
+        let slot = traffic_query.service.as_ref().map(|_| &unshared);
         let mut latest = slot.unwrap_or(&self.summaries[index]).lock().await;
         let cached = match &*latest {
             Some(cached) if Instant::now() < cached.expires_at => cached.clone(),
             _ => {
                 let view = self.api.views_rx.borrow().clone();
-                let mut summary = self.api.traffic.summary(&view.catalog, question).await;
+                let mut summary = self.api.traffic.summary(&view.catalog, traffic_query).await;
                 mark_down_services(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = CachedEncodings::default();

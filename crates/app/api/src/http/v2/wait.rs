@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use catalog::{Service, Snapshot};
 use cluster_state::{
     route_ack::AckResult,
-    writer::{InstanceKey, RoutingRequest},
+    writer::{ConfirmRoutingRequest, InstanceKey},
 };
 
 use routes::{RouteExclusion, Routes, View};
@@ -28,7 +28,7 @@ use crate::{
         query::{QueryParameters, invalid_parameter},
         response::HandlerResult,
     },
-    schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
+    schema::{ConfirmedHost, Instance, WaitInstanceState, WaitOutcome, WaitResponse, encode},
 };
 
 /// Default and maximum of the `timeout` parameter.
@@ -178,10 +178,10 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
             WaitProgress::Pending => timeout_at(until, views_rx.changed()).await,
             WaitProgress::Met(instances) => {
                 let (applied_tx, mut applied_rx) = oneshot::channel();
-                let request = RoutingRequest {
+                let request = ConfirmRoutingRequest {
                     instances: instances.clone(),
                     is_routed: !condition.is_gone,
-                    within: until.saturating_duration_since(Instant::now()),
+                    timeout: until.saturating_duration_since(Instant::now()),
                     applied_tx,
                 };
                 // Fails only if the agent stops.
@@ -232,7 +232,7 @@ async fn response_body(
         let excluded = first_route_exclusion(&view.routes, service)
             .map(|exclusion| exclusion.reason.to_string());
         let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
-        WaitedInstance {
+        WaitInstanceState {
             instance: Instance::from_record(&view.catalog, service),
             reason: evidence.or(excluded),
             standby: standby.contains(&(&service.hostname, &service.id)),
@@ -244,7 +244,7 @@ async fn response_body(
         name: confirmation.host,
         after_ms: to_millis(confirmation.after),
     });
-    encode(&Waited {
+    encode(&WaitResponse {
         outcome,
         instances: waited.collect(),
         hosts: hosts.collect(),

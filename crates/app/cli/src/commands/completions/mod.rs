@@ -12,7 +12,7 @@ use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
 use problem::{Error, Exit};
 
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, queries::InstanceFilter},
+    api_client::{address::ConnectionFlags, agent::AgentClient, queries::InstanceFilter},
     terminal::output::Output,
 };
 
@@ -36,7 +36,7 @@ enum Shell {
 
 /// A command line to complete.
 #[derive(Debug, Args)]
-pub struct Line {
+pub struct PartialCommandLine {
     /// Words after the program, up to the cursor. The last one is incomplete or empty.
     #[arg(last = true)]
     words: Vec<String>,
@@ -54,7 +54,7 @@ pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exi
 /// Prints one candidate per line, with its description after a tab. [`Exit::No`] tells the script
 /// to complete a file name. `program` is the definition of the whole command line.
 pub(super) async fn complete(
-    line: &Line,
+    line: &PartialCommandLine,
     mut program: Command,
     output: &mut Output,
 ) -> Result<Exit, Error> {
@@ -181,7 +181,8 @@ impl<'a> CompletionContext<'a> {
         }
         let matches = connection_flags().try_get_matches_from(words).ok()?;
         let agent =
-            AgentClient::from_connection(&Connection::from_arg_matches(&matches).ok()?).ok()?;
+            AgentClient::from_connection(&ConnectionFlags::from_arg_matches(&matches).ok()?)
+                .ok()?;
         let value_name = argument.get_value_names()?.first()?;
         let mut kinds = value_name.split(['|', '[']);
         match kinds.find(|kind| ["HOST", "NAME", "SERVICE"].contains(kind))? {
@@ -216,7 +217,7 @@ impl<'a> CompletionContext<'a> {
 
 /// Returns a command that has only the flags that select an agent.
 fn connection_flags() -> Command {
-    Connection::augment_args(Command::new("connection").no_binary_name(true))
+    ConnectionFlags::augment_args(Command::new("connection").no_binary_name(true))
 }
 
 /// Returns the flag that a word such as `--json` or `-n` names.
@@ -247,7 +248,7 @@ mod tests {
         let words = line.split(' ').map(str::to_owned).collect();
         let mut output = Output::buffer();
         let program = ClientCommand::augment_subcommands(Command::new("sidecar"));
-        let exit = complete(&Line { words }, program, &mut output).await;
+        let exit = complete(&PartialCommandLine { words }, program, &mut output).await;
         let text = output.text();
         let names = Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next()));
         (exit.unwrap() == Exit::Ok).then(|| names.join(" "))

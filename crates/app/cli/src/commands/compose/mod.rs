@@ -48,7 +48,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             .await;
         return remove_override(&source, output).await;
     }
-    let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
+    let inputs = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
     let ProjectSource {
         docker,
         compose,
@@ -56,13 +56,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         project,
         target,
         ..
-    } = &facts.source;
-    let mut plan = facts.plan(invocation)?;
+    } = &inputs.source;
+    let mut plan = inputs.plan(invocation)?;
     image_check::enforce_data_paths(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
     let provide_image = async { image::ensure_stand_in_image(docker).await };
     let ((draft, meant), ()) =
-        tokio::try_join!(facts.draft_override_file(&mut plan), provide_image)?;
-    let moved = facts.commit(&plan, draft, connection).await?;
+        tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
+    let moved = inputs.commit(&plan, draft, connection).await?;
     // Tell the agent to stop comparing this project with its last deploy: from now on, the user
     // starts and stops the containers with plain Compose.
     connection
@@ -70,7 +70,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .await;
     // Activate the files that `sidecar up` sent: the labels in the override file refer to them, and
     // plain Compose would not put them in place.
-    if let Some(mut sent) = facts.source.sent.clone() {
+    if let Some(mut sent) = inputs.source.sent.clone() {
         sent.apply_phase(DeployPhase::Start, None)?;
     }
     let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, plan.containers);
@@ -94,11 +94,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 
     output.table(&report::placement_table(&plan))?;
-    output.lines(&notes::plan_notes(&plan, &facts.source.command_line()))?;
+    output.lines(&notes::plan_notes(&plan, &inputs.source.command_line()))?;
     for change in &moved {
-        output.lines(&home::home_change_lines(change, &facts.cluster.instances))?;
+        output.lines(&home::home_change_lines(change, &inputs.cluster.instances))?;
     }
-    output.lines(&report::next_steps(&plan, &facts.source, is_read))?;
+    output.lines(&report::next_steps(&plan, &inputs.source, is_read))?;
     let mut services = project.services.keys();
     if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
         return Err(Error::msg(

@@ -8,7 +8,7 @@ use compose::{
     options::DeployOptions,
 };
 
-use crate::api_client::address::Connection;
+use crate::api_client::address::ConnectionFlags;
 
 /// A project, and this host's part of it.
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub(in crate::commands) struct ProjectOptions {
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
     #[command(flatten)]
-    pub(in crate::commands) connection: Connection,
+    pub(in crate::commands) connection: ConnectionFlags,
 }
 
 impl ProjectOptions {

@@ -31,7 +31,7 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
                 status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
             });
         let hosts = format_list(BTreeSet::from_iter(hosts));
-        table.row([&*plan.project.qualified_name(name), role, &hosts]);
+        table.add_row([&*plan.project.qualified_name(name), role, &hosts]);
     }
     table
 }
@@ -44,11 +44,11 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool)
     let mut flagged = Vec::new();
     if is_read && !files.has_default_override() {
         if files.selection == FileSelection::Flags {
-            flagged = files.user_files_with(&target.path);
+            flagged = files.user_files_followed_by(&target.path);
         }
         lines.push(format!("Wrote {path}. Apply it:"));
     } else {
-        flagged = files.user_files_with(&target.path);
+        flagged = files.user_files_followed_by(&target.path);
         let listed = Vec::from_iter(flagged.iter().map(|path| path.display().to_string()));
         lines.extend([
             format!(

@@ -21,7 +21,7 @@ use compose::{
     output::StopFirst,
     preparation::{PlanInputs, ProjectSource},
 };
-use deploy_state::{DeployGoal, ProjectRevision};
+use deploy_state::{DesiredDeployState, ProjectRevision};
 use multi_host::session::machine::MemberAgent as _;
 use problem::{Error, Exit};
 use sys::text::format_list;
@@ -29,7 +29,7 @@ use tokio::time::sleep;
 
 use super::{progress::ProgressPrinter, report, signals::InterruptState};
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, rollout::RolloutAgent},
+    api_client::{address::ConnectionFlags, agent::AgentClient, rollout::RolloutAgent},
     commands::{
         compose::report as compose_report, home, local_host::CONSOLE, step_log::DeployOutcome,
     },
@@ -37,22 +37,22 @@ use crate::{
 
 pub(super) async fn deploy(
     invocation: &Invocation,
-    connection: &Connection,
+    connection: &ConnectionFlags,
     progress: &ProgressPrinter<'_>,
     interruption: &InterruptState,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
     let (source, _lock) = lock_project(invocation, progress).await?;
-    let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
-    let (source, stage) = (&facts.source, invocation.stage());
-    facts.require_deploy_support()?;
+    let inputs = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
+    let (source, stage) = (&inputs.source, invocation.stage());
+    inputs.require_deploy_support()?;
     // Do not look up the Git commit if `sidecar up` sent the files: they do not come from this
     // host's checkout.
     let commit = source
         .sent
         .is_none()
         .then(|| git::current_commit(&source.files.absolute_directory()));
-    let mut plan = facts.plan(invocation)?;
+    let mut plan = inputs.plan(invocation)?;
     // This deploy passes the override file to Compose itself, so the new containers will list it
     // among their Compose files. Record that, so that the next `sidecar compose` does not take it
     // as a sign that the user passes the file too.
@@ -65,7 +65,7 @@ pub(super) async fn deploy(
         }
     };
     let ((draft, meant), ()) =
-        tokio::try_join!(facts.draft_override_file(&mut plan), provide_image)?;
+        tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
     let release = Release {
         plan: &plan,
         project: &meant,
@@ -98,23 +98,23 @@ pub(super) async fn deploy(
             progress.note(&text);
         }
     }
-    for change in facts.commit(&plan, draft, connection).await? {
+    for change in inputs.commit(&plan, draft, connection).await? {
         // Print nothing for a service whose data `sidecar up` is moving: that command has already
         // reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
         if !moving.any(|name| release.qualified_name(name) == change.service) {
-            progress.print_lines(&home::home_change_lines(&change, &facts.cluster.instances));
+            progress.print_lines(&home::home_change_lines(&change, &inputs.cluster.instances));
         }
     }
     if source.target.previous.is_none() && source.files.needs_file_flag(&source.target) {
-        progress.print_lines(&[report::unread_override_notice(&source.target)]);
+        progress.print_lines(&[report::override_not_loaded_notice(&source.target)]);
     }
 
     let project = &source.project.name;
     let _mark = lock::mark_rollout(project);
     let is_tracked = match stage {
         Some(stage) => stage.is_tracked,
-        None if facts.cluster.is_guest => false,
+        None if inputs.cluster.is_guest => false,
         None => {
             let revision = commit.clone().map(|commit| ProjectRevision {
                 commit,
@@ -123,7 +123,7 @@ pub(super) async fn deploy(
             connection
                 .begin_deploy(
                     project,
-                    DeployGoal {
+                    DesiredDeployState {
                         revision,
                         ..release.desired_state(&steps, &changes, &[])
                     },
@@ -137,7 +137,7 @@ pub(super) async fn deploy(
         engine: &source.docker_engine(&source.target.path),
         agent: &RolloutAgent {
             api: &AgentClient::from_connection(connection)?,
-            hostname: &facts.cluster.hostname,
+            hostname: &inputs.cluster.hostname,
         },
         progress,
         changes: RefCell::new(changes),
@@ -145,7 +145,7 @@ pub(super) async fn deploy(
         has_unconfirmed_route: Cell::new(false),
         is_tracked,
     };
-    let exit = roll_out(&rollout, &steps, &facts, progress).await?;
+    let exit = roll_out(&rollout, &steps, &inputs, progress).await?;
     if let Some(commit) = commit.filter(|_| !is_tracked) {
         connection.report_commit(project, commit.as_deref()).await;
     }
@@ -178,10 +178,10 @@ fn print_plan(
 async fn roll_out(
     rollout: &Rollout<'_, DockerEngine, RolloutAgent<'_>>,
     steps: &[Step<'_>],
-    facts: &PlanInputs,
+    inputs: &PlanInputs,
     progress: &ProgressPrinter<'_>,
 ) -> Result<Exit, Error> {
-    let (release, docker) = (&rollout.release, &facts.source.docker);
+    let (release, docker) = (&rollout.release, &inputs.source.docker);
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
@@ -206,7 +206,7 @@ async fn roll_out(
         });
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
-        CONSOLE.warn(report::direct_callers_warning(release, &containers));
+        CONSOLE.warn(report::unmanaged_containers_warning(release, &containers));
         // Print the table only if this deploy is not a stage of `sidecar up`. A stage does not know
         // what earlier stages have replaced, so `sidecar up` prints the table itself.
         if is_whole {
@@ -271,7 +271,7 @@ async fn lock_project(
         &source.project.name,
         "wait for another deploy on this host",
     );
-    progress.detail(
+    progress.show_detail(
         SINGLE_TASK_NUMBER,
         &format!("to find its process, run `ss -xp | grep {name}`"),
     );

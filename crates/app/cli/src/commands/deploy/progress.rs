@@ -58,11 +58,11 @@ impl Progress for ProgressPrinter<'_> {
         });
     }
 
-    fn is_live(&self) -> bool {
+    fn shows_details_live(&self) -> bool {
         self.is_live
     }
 
-    fn detail(&self, task: usize, detail: &str) {
+    fn show_detail(&self, task: usize, detail: &str) {
         let mut actions = self.actions.borrow_mut();
         if let Some(action) = actions.iter_mut().find(|action| action.task == task) {
             action.detail = printable_log(detail.trim());

@@ -37,7 +37,7 @@ pub(super) fn unplaced_services_warning(release: &Release<'_>, command: &str) ->
     Some(
         problem
             .fix("deploy it on another host, or add it to this one")
-            .run(format!("{command} {}", all.join(" "))),
+            .with_command(format!("{command} {}", all.join(" "))),
     )
 }
 
@@ -57,7 +57,7 @@ pub(super) fn last_instance_error(services: &[&str]) -> Problem {
     )
 }
 
-pub(super) fn unread_override_notice(target: &OverrideFile) -> String {
+pub(super) fn override_not_loaded_notice(target: &OverrideFile) -> String {
     printable_message(&format!(
         "Wrote {}. A plain `docker compose up` does not read it, and would start all services on \
          this host.",
@@ -151,7 +151,7 @@ pub(super) fn summary_line(release: &Release<'_>, steps: &[Step<'_>], time: Dura
 /// After a failed deploy, warns about old containers from plain Compose that still run beside new
 /// ones. They connect to other services directly, and not through the stand-in containers that
 /// forward between hosts.
-pub(super) fn direct_callers_warning(
+pub(super) fn unmanaged_containers_warning(
     release: &Release<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
@@ -196,7 +196,7 @@ pub(super) fn versions_table(
         };
         let words = [
             age,
-            short_image(container.image.as_deref().unwrap_or_default()),
+            image_without_registry(container.image.as_deref().unwrap_or_default()),
             &state,
         ];
         Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ")
@@ -213,15 +213,19 @@ pub(super) fn versions_table(
         let others = instances
             .iter()
             .filter(|other| other.name == qualified && other.hostname != *host && !other.is_gone());
-        elsewhere.extend(
-            others.map(|other| format!("{} {}", other.hostname, short_image(&other.image))),
-        );
-        table.row([qualified, format_list(here), format_list(elsewhere)]);
+        elsewhere.extend(others.map(|other| {
+            format!(
+                "{} {}",
+                other.hostname,
+                image_without_registry(&other.image)
+            )
+        }));
+        table.add_row([qualified, format_list(here), format_list(elsewhere)]);
     }
     table
 }
 
 /// The name and tag of an image, without its registry.
-fn short_image(image: &str) -> &str {
+fn image_without_registry(image: &str) -> &str {
     image.rsplit_once('/').map_or(image, |(_, last)| last)
 }

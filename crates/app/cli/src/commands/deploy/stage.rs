@@ -16,7 +16,9 @@ use super::{
     progress::ProgressPrinter,
     signals::{InterruptState, run_interruptible},
 };
-use crate::{api_client::address::Connection, commands::local_host::CONSOLE, terminal::Output};
+use crate::{
+    api_client::address::ConnectionFlags, commands::local_host::CONSOLE, terminal::Output,
+};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -42,10 +44,10 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         let mut invocation = Invocation {
             options: request.options()?,
             services: ServiceSelection::Stage(request.stage),
-            answers: answers.clone(),
+            compose_cache: answers.clone(),
             ..Invocation::default()
         };
-        let agent = &Connection::default();
+        let agent = &ConnectionFlags::default();
         match &args.scratch {
             Some(scratch) => preflight::run(scratch, &invocation, agent, &progress, CONSOLE).await,
             None => {
@@ -56,7 +58,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
             }
         }
     };
-    let answer = match run_interruptible(Box::pin(task), &progress, &interruption).await {
+    let response = match run_interruptible(Box::pin(task), &progress, &interruption).await {
         // A preflight run has already written its responses to standard output.
         Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
         Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
@@ -70,6 +72,6 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         Err(error) => Frame::from_error(&error),
     };
     // Ignore errors: the session may have closed.
-    let _ = answer.write(&mut io::stdout());
+    let _ = response.write(&mut io::stdout());
     Ok(Exit::Ok)
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use api::{
     explain::rejected_clients_warning,
-    schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState},
+    schema::{DataPlaneName, GuestPort, GuestStatus, LocalStatusResponse, Overview, PortState},
 };
 use cluster_state::status::ReachabilityState;
 use discovery::SourceName;
@@ -28,7 +28,7 @@ const REJECTION_WARNINGS_MAX: usize = 8;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
 pub(super) struct RunningAgent {
     pub(super) overview: Overview,
-    pub(super) local: Local,
+    pub(super) local: LocalStatusResponse,
     /// The agent's settings; `None` for an older agent, which does not publish them.
     pub(super) settings: Option<AgentSettings>,
 }
@@ -37,9 +37,9 @@ pub(super) struct RunningAgent {
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
 ) -> (Vec<Finding>, Option<RunningAgent>) {
-    let documents = tokio::try_join!(agent.overview(), agent.probed_local_status());
-    let (overview, local): (Overview, Local) = match documents {
-        Ok(documents) => documents,
+    let responses = tokio::try_join!(agent.overview(), agent.local_status_after_probe());
+    let (overview, local): (Overview, LocalStatusResponse) = match responses {
+        Ok(responses) => responses,
         Err(failure) => {
             // Decide whether an agent is running despite the error. If one is, `doctor` must not
             // report its ports as taken.
@@ -70,7 +70,8 @@ pub(super) async fn check_running_agent(
     problems.extend(status::cluster_warning(agent).await);
     if is_here {
         taken_ports::add_port_owners(agent, &mut problems).await;
-        problems.extend((overview.status.encrypted == Some(false)).then(plain_text_warning));
+        problems
+            .extend((overview.status.encrypted == Some(false)).then(unencrypted_gossip_warning));
     }
     let has_failed = |step: &str| {
         let mut failures = problems
@@ -150,7 +151,7 @@ fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Ve
 
 /// Returns the agent's registered problems. An older agent has no problem registry, and reports one
 /// sentence per failure.
-fn reported_problems(overview: &Overview, local: &Local) -> Vec<Problem> {
+fn reported_problems(overview: &Overview, local: &LocalStatusResponse) -> Vec<Problem> {
     if overview.status.problems.is_some() {
         return local.problems.clone();
     }
@@ -172,12 +173,12 @@ fn reported_problems(overview: &Overview, local: &Local) -> Vec<Problem> {
 }
 
 /// Whether a process other than an agent listens at the API's address on this host.
-fn is_api_port_used_by_other_process(place: &AgentEndpoint) -> bool {
-    let Ok(ip) = place.address.host.parse() else {
+fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
+    let Ok(ip) = endpoint.address.host.parse() else {
         return false;
     };
-    let address = SocketAddr::new(ip, place.address.port);
-    let owner = place
+    let address = SocketAddr::new(ip, endpoint.address.port);
+    let owner = endpoint
         .is_this_host()
         .then(|| AgentPort::Api.find_owner(address));
     owner
@@ -185,20 +186,20 @@ fn is_api_port_used_by_other_process(place: &AgentEndpoint) -> bool {
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
 }
 
-fn plain_text_warning() -> Problem {
+fn unencrypted_gossip_warning() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
         .because("every host that reaches the gossip port can join and take over services, and there are no tunnels")
-        .run(JOIN_TOKEN_COMMAND)
+        .with_command(JOIN_TOKEN_COMMAND)
 }
 
 fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
-    let (host, place) = (&overview.hostname, &agent.endpoint);
+    let (host, endpoint) = (&overview.hostname, &agent.endpoint);
     let version = match overview.agent_version.as_str() {
         // Releases up to 0.3.0 all report version 0.1.0.
         "0.1.0" => "0.3.0 or older",
         version => version,
     };
-    let what = format!("the agent of {host} (version {version}) answers at {place}");
+    let what = format!("the agent of {host} (version {version}) answers at {endpoint}");
     if overview.status.ready {
         return Finding::ok("agent", format!("{what} and is ready"));
     }
@@ -212,7 +213,10 @@ fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
 }
 
 /// Returns the OK line of each component, to be shown if that component has no failure.
-fn component_ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
+fn component_ok_lines<'a>(
+    overview: &'a Overview,
+    local: &'a LocalStatusResponse,
+) -> Vec<(&'a str, String)> {
     let mut facts = vec![(
         "clock",
         "this host's clock agrees with the cluster".to_owned(),
@@ -240,7 +244,8 @@ fn component_ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a 
         );
     }
     for (name, source) in &local.sources {
-        let step = SourceName::from_name(name).map_or(name.as_str(), |source| source.component());
+        let step =
+            SourceName::from_name(name).map_or(name.as_str(), |source| source.problem_component());
         let instances = pluralize(source.instances, "instance");
         facts.push((step, format!("{} ({instances})", source.describe(name))));
     }
@@ -251,12 +256,15 @@ fn component_ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a 
             "services",
             "no service port is taken by another program".to_owned(),
         ));
-        let step = if *plane == PlaneKind::Builtin {
+        let step = if *plane == DataPlaneName::Builtin {
             "proxy"
         } else {
             plane.as_str()
         };
-        let envoy = local.envoy.as_ref().filter(|_| *plane == PlaneKind::Envoy);
+        let envoy = local
+            .envoy
+            .as_ref()
+            .filter(|_| *plane == DataPlaneName::Envoy);
         let envoys = envoy.map(|envoy| format!("; connected Envoys: {}", envoy.streams.len()));
         facts.push((
             step,

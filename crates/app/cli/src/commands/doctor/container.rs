@@ -8,8 +8,8 @@ use problem::Problem;
 /// Returns a problem if the agent is known to have its own network namespace, instead of using the
 /// host's. `is_elsewhere` is true if a running agent is in another network namespace than this
 /// process.
-pub(super) fn check_host_networking(config: &Config, is_elsewhere: bool) -> Option<Problem> {
-    if !is_elsewhere && !is_in_container_netns() {
+pub(super) fn check_host_networking(config: &Config, is_in_other_netns: bool) -> Option<Problem> {
+    if !is_in_other_netns && !is_in_container_netns() {
         return None;
     }
     let problem = Problem::failed("network", "the agent does not use the host network")

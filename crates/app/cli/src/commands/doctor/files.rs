@@ -47,7 +47,7 @@ fn permissive_mode_warning(part: &str, path: &Path, permissions: u32) -> Option<
     (mode & permissions != 0).then(|| {
         Problem::failed(part, format!("the mode of {path} is not 600"))
             .because(format!("it is {mode:03o}, and the file may hold secrets"))
-            .run(format!("sudo chmod 600 {}", shell_quote(&path)))
+            .with_command(format!("sudo chmod 600 {}", shell_quote(&path)))
     })
 }
 

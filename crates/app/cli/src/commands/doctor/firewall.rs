@@ -18,7 +18,7 @@ use net::{
     half_open,
     interfaces::{Interface, Reachability, interfaces, reachability},
     linux::{
-        bridge_client::BridgeClient,
+        bridge_client::BridgeTestClient,
         netlink::AF_INET,
         nft::{
             batch::NFPROTO_INET,
@@ -114,10 +114,10 @@ pub(super) async fn check_container_firewall(
     let rule = firewall_allow_commands(
         &input_chains(),
         is_ufw_enabled(),
-        &bridge_patterns(&bridges),
+        &bridge_name_patterns(&bridges),
         bind_ip,
     );
-    let problem = Problem::warning("firewall", what).run(rule);
+    let problem = Problem::warning("firewall", what).with_command(rule);
     Some(
         problem
             .because("the firewall of this host drops their packets")
@@ -130,7 +130,7 @@ pub(super) async fn check_container_firewall(
 fn bridge_test_clients(
     networks: &BridgeNetworks,
     all: &[Interface],
-) -> Vec<(String, BridgeClient)> {
+) -> Vec<(String, BridgeTestClient)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
@@ -151,7 +151,7 @@ fn bridge_test_clients(
         let mut free = subnet.hosts().rev();
         let address =
             free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
-        let client = BridgeClient {
+        let client = BridgeTestClient {
             bridge,
             address,
             prefix_bits: subnet.prefix_len(),
@@ -218,7 +218,7 @@ fn is_ufw_enabled() -> bool {
 
 /// Returns name patterns for these bridges and for those that their container engine will create. A
 /// trailing `*` is a wildcard.
-fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
+fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {
         if bridge.starts_with(PODMAN_BRIDGE_PREFIX) {
@@ -234,7 +234,7 @@ fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
 }
 
 /// Returns the firewall commands that allow packets to the address `to` from interfaces that match
-/// `patterns` (see [`bridge_patterns`]). Every chain needs a rule, because a packet has to pass all
+/// `patterns` (see [`bridge_name_patterns`]). Every chain needs a rule, because a packet has to pass all
 /// of them.
 fn firewall_allow_commands(
     chains: &[InputChain],
@@ -288,7 +288,7 @@ mod tests {
     fn rule_matches_the_active_firewalls() {
         let iptables = || chain("ip", "filter", "INPUT");
         let native = || chain("inet", "filter", "input");
-        let patterns = bridge_patterns(&["docker0"]);
+        let patterns = bridge_name_patterns(&["docker0"]);
         let by_iptables = "sudo iptables -I INPUT -i br-+ -d 192.168.168.168 -j ACCEPT && \
                            sudo iptables -I INPUT -i docker0 -d 192.168.168.168 -j ACCEPT";
         let by_ufw = "sudo ufw allow in on br-+ to 192.168.168.168 && sudo ufw allow in on docker0 to 192.168.168.168";
@@ -314,10 +314,10 @@ mod tests {
     #[test]
     fn patterns_cover_later_networks_and_bridges_with_other_names() {
         assert_eq!(
-            bridge_patterns(&["br-0a1b", "apps"]),
+            bridge_name_patterns(&["br-0a1b", "apps"]),
             ["apps", "br-*", "docker0"]
         );
-        assert_eq!(bridge_patterns(&["podman0", "podman1"]), ["podman*"]);
+        assert_eq!(bridge_name_patterns(&["podman0", "podman1"]), ["podman*"]);
     }
 
     #[test]
@@ -369,7 +369,7 @@ mod tests {
             subnets: subnets.map(|subnet| subnet.parse().unwrap()).to_vec(),
             containers: BTreeSet::from(["172.18.0.5".parse().unwrap()]),
         };
-        let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeClient {
+        let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeTestClient {
             bridge,
             address: address.parse().unwrap(),
             prefix_bits,

@@ -9,7 +9,7 @@ use std::{fs, net::IpAddr, time::Duration};
 use config::{Config, environment};
 use discovery::docker::{ClientContainer, RouteToBindAddress, client_containers};
 use drivers::kinds::DataPlaneKind;
-use problem::{Finding, Mark, Problem, shell_quote};
+use problem::{Finding, FindingStatus, Problem, shell_quote};
 
 use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 
@@ -28,7 +28,7 @@ pub(in crate::commands) async fn gateway_warnings(agent: &AgentClient) -> Vec<Fi
         return Vec::new();
     };
     let mut findings = check_container_gateways(&config).await;
-    findings.retain(|finding| finding.state != Mark::Ok);
+    findings.retain(|finding| finding.state != FindingStatus::Ok);
     findings
 }
 
@@ -103,7 +103,7 @@ fn no_route_warning(client: &ClientContainer, config: &Config) -> Problem {
             "if {name} uses cluster services, connect it to a network with a gateway{place}; \
              the network in this command {effect}"
         ))
-        .run(format!(
+        .with_command(format!(
             "{} && docker network connect {SUGGESTED_NETWORK_NAME} {}",
             create_network_command(SUGGESTED_NETWORK_NAME, &format!("{ipv6}{option}")),
             shell_quote(name)
@@ -123,12 +123,12 @@ fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let counters = client.process.and_then(read);
-    counters.and_then(|counters| parse_out_no_routes(&counters)) > Some(0)
+    counters.and_then(|counters| parse_no_route_counter(&counters)) > Some(0)
 }
 
 /// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a
 /// line of values.
-fn parse_out_no_routes(counters: &str) -> Option<u64> {
+fn parse_no_route_counter(counters: &str) -> Option<u64> {
     let mut lines = counters.lines();
     if let Some(value) = lines
         .clone()
@@ -154,7 +154,7 @@ mod tests {
         let ipv4 = "Ip: OutDiscards OutNoRoutes ReasmTimeout\nIp: 1 2 3\nIcmp: InMsgs\nIcmp: 4\n";
         let ipv6 = "Ip6OutDiscards   \t1\nIp6OutNoRoutes   \t5\n";
         assert_eq!(
-            [ipv4, ipv6, ""].map(parse_out_no_routes),
+            [ipv4, ipv6, ""].map(parse_no_route_counter),
             [Some(2), Some(5), None]
         );
     }

@@ -33,7 +33,7 @@ pub(super) async fn check_host_resources(config: &Config) -> Vec<Finding> {
 }
 
 fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
-    let [step, name, ..] = port.labels_and_env_vars();
+    let [step, name, ..] = port.names_for_error_messages();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
         // The port is not the problem here: the host does not have the bind address yet. The
@@ -55,7 +55,7 @@ fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding 
 
 fn check_advertised_address(config: &Config) -> Result<Finding, Problem> {
     let ip = advertise_address(config)?;
-    if bind_address::is_present(ip) {
+    if bind_address::host_has_address(ip) {
         return Ok(Finding::ok(
             "address",
             format!("other hosts reach this one at {ip}"),
@@ -65,7 +65,7 @@ fn check_advertised_address(config: &Config) -> Result<Finding, Problem> {
     Err(Problem::warning("address", what)
         .because("this works only behind address translation (NAT)")
         .fix("without NAT, let the agent choose its address")
-        .run("SIDECAR_ADVERTISE_IP="))
+        .with_command("SIDECAR_ADVERTISE_IP="))
 }
 
 /// Reports whether the bind address of services exists or can be added.
@@ -73,7 +73,7 @@ fn check_bind_ip(config: &Config) -> Finding {
     let wanted = config.bind_ip;
     let what = match bind_address::check_can_add() {
         _ if config.proxy == DataPlaneKind::None => NO_DATA_PLANE_TEXT.to_owned(),
-        _ if bind_address::is_present(wanted) => format!("{wanted} is on an interface"),
+        _ if bind_address::host_has_address(wanted) => format!("{wanted} is on an interface"),
         Ok(()) => {
             format!("{wanted} is not on any interface yet; an agent started by this user adds it")
         }

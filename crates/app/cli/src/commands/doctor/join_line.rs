@@ -11,11 +11,11 @@ use keys::{
     problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT},
     token::TOKEN_ENV_VAR,
 };
-use problem::{Finding, Mark, Problem};
+use problem::{Finding, FindingStatus, Problem};
 
 use crate::{
     api_client::settings::AgentSettings,
-    packaged::{PackagedService, SETTINGS_FILE, ServiceRole},
+    packaged::{SETTINGS_FILE, ServiceRole, SystemdService},
 };
 
 /// The command that agents of all versions propose for a missing key.
@@ -27,7 +27,7 @@ pub(super) fn suggest_existing_key(
     findings: &mut [Finding],
     agent: &AgentSettings,
     own: Option<&Config>,
-    packaged: Option<&PackagedService>,
+    packaged: Option<&SystemdService>,
 ) {
     let is_set = |name: &str| agent.value(name).is_some_and(|value| !value.is_empty());
     let has_key = [
@@ -49,7 +49,7 @@ pub(super) fn suggest_existing_key(
             (true, true) if is_set(TOKEN_ENV_VAR) => Some(
                 advice
                     .fix("once all hosts have the join line, run")
-                    .run("sudo sidecar join-token --finish"),
+                    .with_command("sudo sidecar join-token --finish"),
             ),
             (true, true) => Some(
                 advice.fix("once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING"),
@@ -72,7 +72,7 @@ pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: 
     }
     let has_lost_line = findings
         .iter()
-        .any(|finding| finding.step == "keys" && finding.state == Mark::Failed);
+        .any(|finding| finding.step == "keys" && finding.state == FindingStatus::Failed);
     let remedy = if has_lost_line {
         "run this on a cluster member, and paste its output into `sudo sidecar join`"
     } else {
@@ -90,16 +90,16 @@ pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: 
 fn existing_key_fix(
     agent: &AgentSettings,
     own: Option<&Config>,
-    packaged: Option<&PackagedService>,
+    packaged: Option<&SystemdService>,
 ) -> Option<Problem> {
     let advice = Problem::default();
     if let Some(packaged) = packaged {
         let Ok(settings) = &packaged.settings else {
             let remedy =
                 format!("{SETTINGS_FILE} may have a join line that is not in use; to check, run");
-            return Some(advice.fix(remedy).run("sudo sidecar doctor"));
+            return Some(advice.fix(remedy).with_command("sudo sidecar doctor"));
         };
-        if let Some(place) = settings.written_key_location() {
+        if let Some(place) = settings.attempted_key_location() {
             return Some(advice.fix(match packaged.role {
                 ServiceRole::Running => {
                     format!("the key is in {place}; see the settings-file check")

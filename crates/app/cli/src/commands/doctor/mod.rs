@@ -28,16 +28,16 @@ use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
 use discovery::SourceName;
 use net::api_beacon;
-use problem::{Code, Error, Exit, Finding, Mark, Problem};
+use problem::{Error, Exit, Finding, FindingStatus, Problem, ProblemCode};
 
 use super::public_api;
 use crate::{
     api_client::{
-        address::{AgentEndpoint, Connection},
+        address::{AgentEndpoint, ConnectionFlags},
         agent::AgentClient,
         settings::AgentSettings,
     },
-    packaged::PackagedService,
+    packaged::SystemdService,
     terminal::{
         finding,
         output::{Colour, Output},
@@ -48,7 +48,7 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -63,17 +63,17 @@ pub(super) async fn run(
     let config = flags.resolve();
     // If both the API address and the configuration are invalid, continue without an agent. The
     // invalid address may be the very problem to diagnose, and the other checks are still useful.
-    let place = match (
+    let endpoint = match (
         options
             .connection
             .endpoint(&environment(), &api_beacon::published_addresses()),
         &config,
     ) {
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
-        (place, _) => Some(place?),
+        (endpoint, _) => Some(endpoint?),
     };
-    let mut findings = run_all_checks(place, config, Some(flags)).await?;
-    let is_unreachable = |finding: &Finding| finding.code == Some(Code::AgentUnreachable);
+    let mut findings = run_all_checks(endpoint, config, Some(flags)).await?;
+    let is_unreachable = |finding: &Finding| finding.code == Some(ProblemCode::AgentUnreachable);
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
@@ -82,8 +82,8 @@ pub(super) async fn run(
         findings.remove(index);
         findings.insert(0, problem.into());
     }
-    let failed = count_with_mark(&findings, Mark::Failed);
-    let warnings = count_with_mark(&findings, Mark::Warning);
+    let failed = count_with_mark(&findings, FindingStatus::Failed);
+    let warnings = count_with_mark(&findings, FindingStatus::Warning);
     if options.json {
         let document = serde_json::json!({
             "ok": failed == 0, "failed": failed, "warnings": warnings, "findings": findings,
@@ -105,18 +105,18 @@ pub(super) async fn run(
     Ok(if failed == 0 { Exit::Ok } else { Exit::No })
 }
 
-fn count_with_mark(findings: &[Finding], mark: Mark) -> usize {
+fn count_with_mark(findings: &[Finding], mark: FindingStatus) -> usize {
     findings.iter().filter(|step| step.state == mark).count()
 }
 
 /// Runs all checks. `own` is the configuration of this shell. Without `flags`, this machine's
 /// systemd service is not checked.
 async fn run_all_checks(
-    place: Option<AgentEndpoint>,
+    endpoint: Option<AgentEndpoint>,
     own: Result<Config, Vec<ConfigError>>,
     flags: Option<&AgentFlags>,
 ) -> Result<Vec<Finding>, Error> {
-    let agent = place.map(AgentClient::new).transpose()?;
+    let agent = endpoint.map(AgentClient::new).transpose()?;
     let (mut reported, running) = match &agent {
         Some(agent) => agent::check_running_agent(agent).await,
         None => (Vec::new(), None),
@@ -137,7 +137,7 @@ async fn run_all_checks(
         .as_ref()
         .and_then(|running| running.settings.as_ref());
     let packaged = match flags {
-        Some(flags) => PackagedService::find(flags, running.is_some()).await,
+        Some(flags) => SystemdService::find(flags, running.is_some()).await,
         None => None,
     };
     if let Some((running, settings)) = running.as_ref().zip(settings) {
@@ -150,19 +150,20 @@ async fn run_all_checks(
         join_line::suggest_invite_on_single_host(&mut reported, &running.overview);
     }
     let (mut findings, config) = match &packaged {
-        Some(service) if running.is_none() && service.replaces_shell() => {
+        Some(service) if running.is_none() && service.uses_service_settings() => {
             let config = service.resolve_config().ok();
             (config.iter().flat_map(config_warnings).collect(), config)
         }
         _ => select_config(running.is_some(), settings, own),
     };
-    findings.extend(packaged.iter().flat_map(PackagedService::doctor_findings));
+    findings.extend(packaged.iter().flat_map(SystemdService::doctor_findings));
     findings.extend(reported);
     let Some(config) = config else {
         return Ok(sort_docker_outage_first(findings));
     };
-    let is_elsewhere = settings.is_some_and(AgentSettings::is_in_other_netns);
-    findings.extend(container::check_host_networking(&config, is_elsewhere).map(Finding::from));
+    let is_in_other_netns = settings.is_some_and(AgentSettings::is_in_other_netns);
+    findings
+        .extend(container::check_host_networking(&config, is_in_other_netns).map(Finding::from));
     if let Some((running, settings)) = running.as_ref().zip(settings) {
         findings
             .extend(public_api::public_api_warning(&running.overview, settings).map(Finding::from));
@@ -174,7 +175,7 @@ async fn run_all_checks(
     }
     // Skip these checks for an agent in a container: it sees other files and another network than
     // this process.
-    if !is_elsewhere {
+    if !is_in_other_netns {
         findings.extend(files::check_secret_files(&config, running.is_some()).await);
         #[cfg(target_os = "linux")]
         if let Some((agent, running)) = agent.zip(running) {
@@ -189,8 +190,9 @@ async fn run_all_checks(
 /// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not
 /// ready.
 fn sort_docker_outage_first(mut findings: Vec<Finding>) -> Vec<Finding> {
-    let docker = SourceName::Docker.component();
-    findings.sort_by_key(|finding| finding.step != docker || finding.state != Mark::Failed);
+    let docker = SourceName::Docker.problem_component();
+    findings
+        .sort_by_key(|finding| finding.step != docker || finding.state != FindingStatus::Failed);
     findings
 }
 
@@ -218,7 +220,7 @@ fn select_config(
                      version, so the host checks were skipped",
                 )
                 .fix("run doctor with the agent's token and version, for example in its container")
-                .run("docker exec sidecar sidecar doctor")
+                .with_command("docker exec sidecar sidecar doctor")
                 .into(),
         };
         return (vec![finding], config);
@@ -243,7 +245,7 @@ fn select_config(
                 Problem::failed("config", format!("{name}={value:?} is not usable"))
                     .because(format!("expected {}", error.expected))
                     .fix(format!("correct {name}; to list all settings"))
-                    .run("sidecar help variables")
+                    .with_command("sidecar help variables")
                     .into()
             });
             (findings.collect(), None)

@@ -39,7 +39,7 @@ enum LookupOutcome {
     Found,
     NoName,
     /// The server refuses, fails or times out, so resolvers try the next one.
-    None,
+    NoAnswer,
 }
 
 /// The name servers of a container, and their answers.
@@ -60,13 +60,13 @@ impl ContainerLookup {
         let first = self
             .answers
             .iter()
-            .find(|answer| **answer != LookupOutcome::None);
+            .find(|answer| **answer != LookupOutcome::NoAnswer);
         first == Some(&LookupOutcome::Found)
             && !(self.has_musl && self.answers.contains(&LookupOutcome::NoName))
     }
 }
 
-/// Tests name resolution in containers. Returns `None` without a DNS server or containers, or if
+/// Tests name resolution in containers. Returns `NoAnswer` without a DNS server or containers, or if
 /// this process lacks the privileges.
 pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
@@ -151,7 +151,7 @@ async fn with_cause_and_fix(
     let creation = network.map(|network| create_network_command(network, "") + " && ");
     problem
         .fix(format!("{remedy}; files outside of volumes are lost"))
-        .run(creation.unwrap_or_default() + &line)
+        .with_command(creation.unwrap_or_default() + &line)
 }
 
 /// Whether `docker run --dns` can point to this server.
@@ -185,7 +185,7 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
 }
 
 /// Sends a test query from inside a container to each of its name servers, and to the agent's DNS
-/// server. Returns `None` if this process cannot enter the container's network namespace. This
+/// server. Returns `NoAnswer` if this process cannot enter the container's network namespace. This
 /// function blocks.
 fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option<ContainerLookup> {
     let process = client.process?;
@@ -197,7 +197,7 @@ fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option
     }
     let is_agent_silent = !answers.contains(&LookupOutcome::Found)
         && is_usable_as_docker_dns(agent)
-        && query_in_namespace(process, inode, agent.ip())? == LookupOutcome::None;
+        && query_in_namespace(process, inode, agent.ip())? == LookupOutcome::NoAnswer;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
@@ -210,7 +210,7 @@ fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option
     })
 }
 
-/// Queries one server from the network namespace of a process; `None` if this process cannot enter
+/// Queries one server from the network namespace of a process; `NoAnswer` if this process cannot enter
 /// it.
 fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
@@ -219,7 +219,7 @@ fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<Lookup
     };
     let socket =
         net::namespace::run_in_namespace(process, inode, || UdpSocket::bind((any, 0))).ok()?;
-    Some(send_dns_query(&socket, server).unwrap_or(LookupOutcome::None))
+    Some(send_dns_query(&socket, server).unwrap_or(LookupOutcome::NoAnswer))
 }
 
 fn send_dns_query(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
@@ -233,7 +233,7 @@ fn send_dns_query(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcom
     Ok(match head[3] & 0x0f {
         0 => LookupOutcome::Found,
         3 => LookupOutcome::NoName,
-        _ => LookupOutcome::None,
+        _ => LookupOutcome::NoAnswer,
     })
 }
 
@@ -245,7 +245,7 @@ mod tests {
     fn musl_fails_if_any_server_denies_the_name() {
         for (answers, expected) in [
             (
-                &[LookupOutcome::None, LookupOutcome::Found][..],
+                &[LookupOutcome::NoAnswer, LookupOutcome::Found][..],
                 [true, true],
             ),
             (
@@ -256,7 +256,7 @@ mod tests {
                 &[LookupOutcome::NoName, LookupOutcome::Found],
                 [false, false],
             ),
-            (&[LookupOutcome::None], [false, false]),
+            (&[LookupOutcome::NoAnswer], [false, false]),
         ] {
             let lookups = [false, true].map(|has_musl| ContainerLookup {
                 servers: Vec::new(),

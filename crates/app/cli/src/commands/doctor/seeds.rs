@@ -39,13 +39,13 @@ pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
     let results = join_all(tests).await;
     let offsets = results.iter().flatten().flatten().copied().collect();
     // One seed is enough to join, so the other seeds' failures are then only warnings.
-    let one_answers = results.iter().any(Result::is_ok);
+    let any_seed_responds = results.iter().any(Result::is_ok);
     let findings = results
         .into_iter()
         .zip(&seeds.list)
         .map(|(result, seed)| match result {
             Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
-            Err(problem) if one_answers => problem.into_warning().into(),
+            Err(problem) if any_seed_responds => problem.into_warning().into(),
             Err(problem) => problem.into(),
         });
     findings.chain(check_clock(offsets)).collect()
@@ -108,7 +108,7 @@ fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use problem::Mark;
+    use problem::FindingStatus;
 
     use super::*;
 
@@ -116,9 +116,9 @@ mod tests {
     fn clock_is_compared_with_the_lower_median() {
         let state = |offsets: &[f64]| check_clock(offsets.to_vec()).map(|finding| finding.state);
         assert_eq!(state(&[]), None);
-        assert_eq!(state(&[900.0, 0.1]), Some(Mark::Ok));
-        assert_eq!(state(&[0.0, 5.0, 6.0]), Some(Mark::Warning));
-        assert_eq!(state(&[-400.0]), Some(Mark::Failed));
+        assert_eq!(state(&[900.0, 0.1]), Some(FindingStatus::Ok));
+        assert_eq!(state(&[0.0, 5.0, 6.0]), Some(FindingStatus::Warning));
+        assert_eq!(state(&[-400.0]), Some(FindingStatus::Failed));
         let summary = check_clock(vec![-400.0]).unwrap().what;
         assert!(summary.contains("400.0 s ahead of"), "{summary}");
     }

@@ -102,7 +102,11 @@ async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
             pluralize(preview.services.len(), "service")
         ),
     );
-    let remarks = preview.remarks.iter();
-    let remarks = remarks.map(|remark| Problem::warning("static", remark).run(&command).into());
-    Ok([fact].into_iter().chain(remarks).collect())
+    let warnings = preview.warnings.iter();
+    let warnings = warnings.map(|warning| {
+        Problem::warning("static", warning)
+            .with_command(&command)
+            .into()
+    });
+    Ok([fact].into_iter().chain(warnings).collect())
 }

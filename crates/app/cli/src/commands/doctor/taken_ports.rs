@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use api::schema::ProxyPort;
 use catalog::Protocol;
 use net::port_owner;
-use problem::{Code, Problem};
+use problem::{Problem, ProblemCode};
 
 use crate::api_client::agent::AgentClient;
 
@@ -19,7 +19,7 @@ const LEGACY_PORT_IN_USE_TEXT: &str =
 /// Adds the owning process, and the command that stops it, to each problem about a service port in
 /// use.
 pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
-    add_missing_codes(agent, problems).await;
+    add_missing_problem_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {
         return;
     }
@@ -42,8 +42,8 @@ pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem
 
 fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
     let protocol = match problem.code? {
-        Code::TcpPortInUse => Protocol::Tcp,
-        Code::UdpPortInUse => Protocol::Udp,
+        ProblemCode::TcpPortInUse => Protocol::Tcp,
+        ProblemCode::UdpPortInUse => Protocol::Udp,
         _ => return None,
     };
     Some((protocol, problem.subject.parse().ok()?))
@@ -52,7 +52,7 @@ fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
 /// Fills in the problem code for "port in use" problems from an older agent, which sends no codes.
 /// Such problems are recognised by their text, and the port's protocol is taken from the agent's
 /// proxy status.
-async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
+async fn add_missing_problem_codes(agent: &AgentClient, problems: &mut [Problem]) {
     let is_uncoded =
         |problem: &&mut Problem| problem.code.is_none() && problem.cause == LEGACY_PORT_IN_USE_TEXT;
     let uncoded = Vec::from_iter(problems.iter_mut().filter(is_uncoded));
@@ -68,22 +68,22 @@ async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
             .iter()
             .any(|port| is_problem_about_port(problem, port))
         {
-            problem.code = Some(Code::TcpPortInUse);
+            problem.code = Some(ProblemCode::TcpPortInUse);
         } else if proxy
             .udp_ports
             .iter()
             .any(|port| is_problem_about_port(problem, port))
         {
-            problem.code = Some(Code::UdpPortInUse);
+            problem.code = Some(ProblemCode::UdpPortInUse);
         }
     }
 }
 
 fn is_problem_about_port(problem: &Problem, port: &ProxyPort) -> bool {
-    let trouble = port.trouble.as_deref().unwrap_or_default();
+    let listen_error = port.trouble.as_deref().unwrap_or_default();
     problem.subject.parse() == Ok(port.service_port)
         && problem.what.starts_with(&format!("{}: ", port.service))
-        && trouble.contains(LEGACY_PORT_IN_USE_TEXT)
+        && listen_error.contains(LEGACY_PORT_IN_USE_TEXT)
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -110,9 +110,9 @@ mod tests {
             problem
                 .clone()
                 .because("reworded")
-                .with_code(Code::UdpPortInUse),
+                .with_code(ProblemCode::UdpPortInUse),
             problem.clone().because(LEGACY_PORT_IN_USE_TEXT),
-            problem.with_code(Code::TcpPortInUse),
+            problem.with_code(ProblemCode::TcpPortInUse),
             serde_json::from_value(later).unwrap(),
         ];
         add_port_owners(&agent, &mut problems).await;

@@ -27,11 +27,15 @@ fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
 
 /// Returns the only finding of a step, which is a failure.
 fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
-    assert_eq!(states(findings, step), [Mark::Failed], "{findings:?}");
+    assert_eq!(
+        states(findings, step),
+        [FindingStatus::Failed],
+        "{findings:?}"
+    );
     of(findings, step)[0]
 }
 
-fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
+fn states(findings: &[Finding], step: &str) -> Vec<FindingStatus> {
     Vec::from_iter(of(findings, step).iter().map(|finding| finding.state))
 }
 
@@ -39,7 +43,7 @@ fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
 async fn every_invalid_variable_is_reported() {
     let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
     let findings = run_all_checks(None, bad, None).await.unwrap();
-    assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
+    assert_eq!(states(&findings, "config"), [FindingStatus::Failed; 2]);
     assert!(findings.iter().all(|finding| finding.fix.is_some()));
 }
 
@@ -70,7 +74,11 @@ async fn readable_key_files_are_reported_without_their_keys() {
     let key = crate::keygen::generate(32).unwrap();
     std::fs::write(&path, format!("{}\n", key.as_str())).unwrap();
     let config = minimal_config(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
-    for (mode, state) in [(0o600, Mark::Ok), (0o640, Mark::Ok), (0o644, Mark::Failed)] {
+    for (mode, state) in [
+        (0o600, FindingStatus::Ok),
+        (0o640, FindingStatus::Ok),
+        (0o644, FindingStatus::Failed),
+    ] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         let findings = files::check_secret_files(&config, false).await;
         assert_eq!(states(&findings, "keys"), [state], "{mode:o}");
@@ -78,7 +86,7 @@ async fn readable_key_files_are_reported_without_their_keys() {
     }
     std::fs::write(&path, format!("{}x\n", key.as_str())).unwrap();
     let findings = files::check_secret_files(&config, false).await;
-    assert_eq!(states(&findings, "keys"), [Mark::Failed]);
+    assert_eq!(states(&findings, "keys"), [FindingStatus::Failed]);
     assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
 }
 
@@ -105,11 +113,14 @@ async fn one_reachable_seed_is_enough() {
     let findings =
         seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings())
             .await;
-    assert_eq!(states(&findings, "seeds"), [Mark::Failed]);
+    assert_eq!(states(&findings, "seeds"), [FindingStatus::Failed]);
     let both = format!("127.0.0.1:1,{good}");
     let findings =
         seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
-    assert_eq!(states(&findings, "seeds"), [Mark::Warning, Mark::Ok]);
+    assert_eq!(
+        states(&findings, "seeds"),
+        [FindingStatus::Warning, FindingStatus::Ok]
+    );
 }
 
 #[tokio::test]
@@ -123,11 +134,17 @@ async fn reports_only_failures_of_older_agent() {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
     let (findings, running) = agent::check_running_agent(&agent).await;
     assert!(running.is_some());
-    let failures = findings.iter().filter(|step| step.state == Mark::Failed);
+    let failures = findings
+        .iter()
+        .filter(|step| step.state == FindingStatus::Failed);
     let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
     let expected = "it is waiting for: checks|docker: no answer|port 10080 (web): in use";
     assert_eq!(causes.join("|"), expected);
-    assert!(findings.iter().all(|finding| finding.state != Mark::Ok));
+    assert!(
+        findings
+            .iter()
+            .all(|finding| finding.state != FindingStatus::Ok)
+    );
 }
 
 /// Returns a healthy agent with these settings and these keys of `/api/v2/local`.
@@ -155,22 +172,27 @@ async fn running_agents_report_replaces_local_checks() {
     ];
     let source = r#""sources":{"docker":{"state":"following","instances":2}}"#;
     let findings = diagnosis(running(&theirs, source), &[("SIDECAR_BIND_PORT", "0")]).await;
-    assert_eq!(states(&findings, "config"), [Mark::Ok], "{findings:?}");
-    assert_eq!(states(&findings, "docker"), [Mark::Ok]);
+    assert_eq!(
+        states(&findings, "config"),
+        [FindingStatus::Ok],
+        "{findings:?}"
+    );
+    assert_eq!(states(&findings, "docker"), [FindingStatus::Ok]);
 
-    let problem = Problem::failed("docker", "no access").run("chmod");
+    let problem = Problem::failed("docker", "no access").with_command("chmod");
     let local = format!(r#"{source},"problems":{}"#, serde_json::json!([problem]));
     let findings = diagnosis(running(&theirs, &local), &[]).await;
     assert_eq!(of(&findings, "docker"), [&Finding::from(problem)]);
 
     let older = running(&theirs, "").with_response("/api/v2/settings", 404, "404 page not found\n");
     let findings = diagnosis(older, &[]).await;
-    assert_eq!(states(&findings, "config"), [Mark::Warning]);
+    assert_eq!(states(&findings, "config"), [FindingStatus::Warning]);
 }
 
 #[tokio::test]
 async fn docker_outage_comes_first_with_a_running_agent() {
-    let outage = Problem::failed("docker", "unreachable").run("sudo systemctl start docker");
+    let outage =
+        Problem::failed("docker", "unreachable").with_command("sudo systemctl start docker");
     let effect = Problem::failed("compose", "no host runs shop/db");
     let local = format!(r#""problems":{}"#, serde_json::json!([effect, outage]));
     let findings = diagnosis(running(&[], &local), &[]).await;

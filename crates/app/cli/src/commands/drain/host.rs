@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
+use api::schema::{HostDrainInstance, HostDrainResponse, InstanceStatus, Overview};
 use problem::{Error, Exit};
 use sys::text::{format_timestamp_millis, pluralize, values::format_duration};
 
@@ -55,20 +55,20 @@ pub(super) async fn run(
         }
         response => response?,
     };
-    let commanded = response.deserialize()?;
+    let result = response.deserialize()?;
     if options.json {
         output.json(&response.text)?;
     } else {
-        output.lines(&outcome_lines(&commanded, wait, output))?;
+        output.lines(&outcome_lines(&result, wait, output))?;
     }
-    Ok(exit_code(&commanded))
+    Ok(exit_code(&result))
 }
 
-fn exit_code(commanded: &HostCommanded) -> Exit {
-    if !is_confirmed_by_all(&commanded.applied) {
+fn exit_code(result: &HostDrainResponse) -> Exit {
+    if !is_confirmed_by_all(&result.applied) {
         return Exit::Unconfirmed;
     }
-    match commanded.instances.iter().any(is_pending) {
+    match result.instances.iter().any(is_still_busy_or_unhealthy) {
         true => Exit::Unhealthy,
         false => Exit::Ok,
     }
@@ -76,7 +76,7 @@ fn exit_code(commanded: &HostCommanded) -> Exit {
 
 /// Whether the wait timed out before the instance was idle after a drain, or healthy after an
 /// undrain.
-fn is_pending(instance: &HostInstance) -> bool {
+fn is_still_busy_or_unhealthy(instance: &HostDrainInstance) -> bool {
     let has_connections = instance.connections.is_some_and(|count| count > 0);
     has_connections
         || !matches!(
@@ -85,37 +85,33 @@ fn is_pending(instance: &HostInstance) -> bool {
         )
 }
 
-fn outcome_lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<String> {
-    let (host, is_drained) = (&commanded.hostname, commanded.drained);
+fn outcome_lines(result: &HostDrainResponse, wait: Duration, output: &Output) -> Vec<String> {
+    let (host, is_drained) = (&result.hostname, result.drained);
     let state = if is_drained { "drained" } else { "not drained" };
     let mut lines = vec![printable(&format!("{host} is {state}"))];
-    for instance in &commanded.instances {
+    for instance in &result.instances {
         let (id, name) = (&instance.id, &instance.name);
         let detail = match is_drained {
             true => describe_connections(instance, wait),
             false => describe_health(instance, wait),
         };
         let line = printable_message(&format!("  {id} of {name} {detail}"));
-        lines.push(match is_pending(instance) {
+        lines.push(match is_still_busy_or_unhealthy(instance) {
             true => output.paint(Colour::Red, &line),
             false => line,
         });
     }
-    if commanded.instances.is_empty() {
+    if result.instances.is_empty() {
         lines.push("  it has no instance with a service port".to_owned());
     }
-    lines.extend(confirmation_lines(&commanded.applied, wait, output));
-    lines.extend(output.format_host_list(
-        Colour::Red,
-        "without a healthy instance:",
-        &commanded.down,
-    ));
-    if !commanded.saved {
+    lines.extend(confirmation_lines(&result.applied, wait, output));
+    lines.extend(output.format_host_list(Colour::Red, "without a healthy instance:", &result.down));
+    if !result.saved {
         let warning =
             "the agent cannot save this in SIDECAR_STATE_DIR, so a restart or a reboot may undo it";
         lines.push(output.paint(Colour::Yellow, warning));
     } else if is_drained {
-        let end = commanded
+        let end = result
             .until
             .map(|time| format!("{} or ", format_timestamp_millis(time)))
             .unwrap_or_default();
@@ -126,7 +122,7 @@ fn outcome_lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> 
     lines
 }
 
-fn describe_connections(instance: &HostInstance, wait: Duration) -> String {
+fn describe_connections(instance: &HostDrainInstance, wait: Duration) -> String {
     let count = match instance.connections {
         None => return "may have open connections: the agent cannot see them".to_owned(),
         Some(0) => return "has no open connection".to_owned(),
@@ -139,7 +135,7 @@ fn describe_connections(instance: &HostInstance, wait: Duration) -> String {
     )
 }
 
-fn describe_health(instance: &HostInstance, wait: Duration) -> String {
+fn describe_health(instance: &HostDrainInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, format_duration(wait));
     match &instance.status {
         InstanceStatus::Alive => "is Alive".to_owned(),

@@ -10,14 +10,14 @@ use ::sys::text::{
     format_list, format_timestamp_millis,
     values::{format_duration, parse_duration},
 };
-use api::schema::{Applied, Commanded, Instance, InstanceStatus};
+use api::schema::{DrainResponse, HostAcknowledgements, Instance, InstanceStatus};
 use api_types::selection::{ID_PREFIX_CHARS_MIN, select_by_id, select_by_name};
 use clap::Args;
 use problem::{Error, Exit, shell_quote};
 
 use crate::{
     api_client::{
-        address::Connection,
+        address::ConnectionFlags,
         agent::AgentClient,
         mutations::{
             DrainAction::{self, Drain, Undrain},
@@ -62,7 +62,7 @@ pub struct Options {
     )]
     wait: Option<Duration>,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON response.
     #[arg(long)]
     json: bool,
@@ -101,14 +101,14 @@ pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Ex
 impl Options {
     async fn run(
         &self,
-        word: &str,
+        argument: &str,
         action: DrainAction,
         timeout: Option<Duration>,
         output: &mut Output,
     ) -> Result<Exit, Error> {
         let agent = AgentClient::from_connection(&self.connection)?;
         let overview = agent.overview().await?;
-        let subject = ResolvedArgument::resolve(&agent, word).await;
+        let subject = ResolvedArgument::resolve(&agent, argument).await;
         let all = agent.instances().await?;
         let times = DrainTimeouts {
             timeout,
@@ -117,7 +117,7 @@ impl Options {
         };
         let send = async |id: &str| agent.set_drain(id, action, times).await;
         let selected = select_instance(subject.selector(), &overview.hostname, &all.instances);
-        let selected = selected.map_err(|failure| with_container_hint(failure, word, &subject));
+        let selected = selected.map_err(|failure| with_container_hint(failure, argument, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
                 let (timeout, wait) =
@@ -144,16 +144,16 @@ impl Options {
             }
             (Err(failure), _) => return Err(failure),
         };
-        let commanded = response.deserialize()?;
+        let result = response.deserialize()?;
         if self.json {
             output.json(&response.text)?;
         } else {
-            output.lines(&self.outcome_lines(&commanded, output))?;
+            output.lines(&self.outcome_lines(&result, output))?;
         }
-        if let Some(instance) = instance.filter(|_| commanded.status == InstanceStatus::Draining) {
-            note_sticky_sessions(instance);
+        if let Some(instance) = instance.filter(|_| result.status == InstanceStatus::Draining) {
+            print_sticky_sessions_note(instance);
         }
-        let is_confirmed = match commanded.applied {
+        let is_confirmed = match result.applied {
             Some(applied) => is_confirmed_by_all(&applied),
             // The agent reported no confirmations, which is a failure only if the user asked to
             // wait for them.
@@ -167,24 +167,24 @@ impl Options {
     }
 
     /// Returns the lines with the outcome and the hosts that have confirmed it.
-    fn outcome_lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
-        let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
-        if commanded.one_off {
+    fn outcome_lines(&self, result: &DrainResponse, output: &Output) -> Vec<String> {
+        let (id, name, host) = (&result.id, &result.name, &result.hostname);
+        if result.one_off {
             let outcome = format!(
                 "{id} of {name} on {host} is a one-off container (docker \
                  compose run), and gets no traffic"
             );
             return vec![printable(&outcome)];
         }
-        let mut outcome = format!("{id} of {name} on {host} is {}", commanded.status);
-        let until = commanded.until.map(format_timestamp_millis);
+        let mut outcome = format!("{id} of {name} on {host} is {}", result.status);
+        let until = result.until.map(format_timestamp_millis);
         outcome.extend(until.map(|time| format!(" until {time}")));
         let mut lines = vec![printable(&outcome)];
-        if commanded.host_drained {
+        if result.host_drained {
             let hint = "its whole host is drained, until `sidecar undrain --host`";
             lines.push(output.paint(Colour::Yellow, hint));
         }
-        if let Some(applied) = &commanded.applied {
+        if let Some(applied) = &result.applied {
             lines.extend(confirmation_lines(
                 applied,
                 self.wait.unwrap_or_default(),
@@ -196,7 +196,7 @@ impl Options {
 }
 
 /// Tells the user if a draining instance still serves sticky sessions.
-pub(super) fn note_sticky_sessions(instance: &Instance) {
+pub(super) fn print_sticky_sessions_note(instance: &Instance) {
     if instance.sticky.as_deref() == Some("cookie") {
         print_message(&format!(
             "{} has Sticky=cookie, and serves its existing sessions until it stops",
@@ -205,13 +205,17 @@ pub(super) fn note_sticky_sessions(instance: &Instance) {
     }
 }
 
-fn is_confirmed_by_all(applied: &Applied) -> bool {
+fn is_confirmed_by_all(applied: &HostAcknowledgements) -> bool {
     applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
 }
 
 /// Returns output lines that list the hosts that confirmed a command within `wait`, and those that
 /// did not.
-fn confirmation_lines(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
+fn confirmation_lines(
+    applied: &HostAcknowledgements,
+    wait: Duration,
+    output: &Output,
+) -> Vec<String> {
     let late = format!("not confirmed within {} by", format_duration(wait));
     let lines = [
         output.format_host_list(Colour::Green, "confirmed by", &applied.confirmed),
@@ -240,7 +244,7 @@ async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
 }
 
 /// If a container has the given name, mentions it in the error of a failed selection.
-fn with_container_hint(failure: Error, word: &str, subject: &ResolvedArgument<'_>) -> Error {
+fn with_container_hint(failure: Error, argument: &str, subject: &ResolvedArgument<'_>) -> Error {
     match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,
         (Exit::Usage, Some(container)) => Error::usage(format!(
@@ -248,20 +252,24 @@ fn with_container_hint(failure: Error, word: &str, subject: &ResolvedArgument<'_
             container.id
         )),
         (_, Some(container)) => Error::msg(format!(
-            "container {word} ({}) is not announced; see `sidecar explain {}`",
+            "container {argument} ({}) is not announced; see `sidecar explain {}`",
             container.id,
-            shell_quote(word)
+            shell_quote(argument)
         )),
     }
 }
 
 /// Selects the single instance that matches an ID, a service name or an ID prefix, preferring
 /// instances on `host`.
-fn select_instance<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Error> {
-    let mut matching = select_by_name(word, all);
+fn select_instance<'a>(
+    argument: &str,
+    host: &str,
+    all: &'a [Instance],
+) -> Result<&'a Instance, Error> {
+    let mut matching = select_by_name(argument, all);
     matching.retain(|instance| !instance.is_gone());
-    if matching.is_empty() || all.iter().any(|instance| instance.id == word) {
-        matching = select_by_id(word, all);
+    if matching.is_empty() || all.iter().any(|instance| instance.id == argument) {
+        matching = select_by_id(argument, all);
     }
     if matching.iter().any(|instance| instance.hostname == host) {
         matching.retain(|instance| instance.hostname == host);
@@ -269,8 +277,8 @@ fn select_instance<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'
     match matching.as_slice() {
         [] => {
             let mut text =
-                format!("no instance has the ID or the name {word:?}; {LOCAL_NAMES_HINT}");
-            if word.chars().count() < ID_PREFIX_CHARS_MIN {
+                format!("no instance has the ID or the name {argument:?}; {LOCAL_NAMES_HINT}");
+            if argument.chars().count() < ID_PREFIX_CHARS_MIN {
                 text.push_str("; an ID prefix needs at least 4 characters");
             }
             Err(Error::msg(text))
@@ -280,7 +288,8 @@ fn select_instance<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'
             let list = several.iter();
             let list = list.map(|one| format!("{} ({} on {})", one.id, one.name, one.hostname));
             let (count, list) = (several.len(), format_list(list));
-            let text = format!("{word:?} matches {count} instances; specify one by its ID: {list}");
+            let text =
+                format!("{argument:?} matches {count} instances; specify one by its ID: {list}");
             Err(Error::usage(text))
         }
     }
@@ -417,21 +426,21 @@ mod tests {
     #[test]
     fn argument_selects_exactly_one_instance() {
         let all: Instances = serde_json::from_str(INSTANCES).unwrap();
-        let select = |word| select_instance(word, "web-01", &all.instances);
-        for word in ["aaaa1111", "aaaa1", "web"] {
-            assert_eq!(select(word).unwrap().id, "aaaa1111", "{word}");
+        let select = |argument| select_instance(argument, "web-01", &all.instances);
+        for argument in ["aaaa1111", "aaaa1", "web"] {
+            assert_eq!(select(argument).unwrap().id, "aaaa1111", "{argument}");
         }
         // The prefix matches two instances, one of them on this host.
         assert_eq!(select("aaaa").unwrap().id, "aaaa1111");
         assert_eq!(select("aaaa2").unwrap().hostname, "web-02");
-        for word in ["db", "bbbb"] {
-            let failure = select(word).unwrap_err();
+        for argument in ["db", "bbbb"] {
+            let failure = select(argument).unwrap_err();
             assert_eq!(failure.exit, Exit::Usage);
             let text = failure.to_string();
             assert!(text.contains("bbbb1111 (db on web-01), bbbb2222"), "{text}");
         }
-        for word in ["aaa", "nothing", "old"] {
-            assert_eq!(select(word).unwrap_err().exit, Exit::No, "{word}");
+        for argument in ["aaa", "nothing", "old"] {
+            assert_eq!(select(argument).unwrap_err().exit, Exit::No, "{argument}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! Callers of a service, for `explain`: the answer to "may I remove this service?". No I/O.
 
-use api::schema::{CallerKind, ServiceTraffic, TrafficSummary, Unit};
+use api::schema::{CallUnit, CallerKind, ServiceTraffic, TrafficSummary};
 
 use crate::{
     commands::traffic::coverage::{self, StatsKind},
@@ -10,11 +10,11 @@ use crate::{
 /// Lists the callers of a service, from a summary of the last hour.
 pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize) -> Vec<String> {
     let name = printable(service);
-    let figures = summary.services.iter().find(|row| row.name == service);
-    let (heading, mut details) = match figures.filter(|figures| !figures.callers.is_empty()) {
-        Some(figures) => (
+    let stats = summary.services.iter().find(|row| row.name == service);
+    let (heading, mut details) = match stats.filter(|stats| !stats.callers.is_empty()) {
+        Some(stats) => (
             format!("{name}: callers in the last hour"),
-            callers_table(figures).lines(width.saturating_sub(2)),
+            callers_table(stats).lines(width.saturating_sub(2)),
         ),
         None => (
             format!("{name}: {}", coverage::no_calls_message(summary)),
@@ -28,8 +28,8 @@ pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize
 
 fn callers_table(service: &ServiceTraffic) -> Table {
     let unit = match service.unit {
-        Unit::Requests => "REQUESTS",
-        Unit::Connections => "CONNECTIONS",
+        CallUnit::Requests => "REQUESTS",
+        CallUnit::Connections => "CONNECTIONS",
     };
     let mut table = Table::new(["CALLER", unit, "ERRORS", "OPEN"]);
     for caller in &service.callers {
@@ -44,7 +44,7 @@ fn callers_table(service: &ServiceTraffic) -> Table {
             true => String::new(),
             false => caller.errors.to_string(),
         };
-        table.row([
+        table.add_row([
             format!("{kind} {}", caller.name),
             caller.total.to_string(),
             errors,

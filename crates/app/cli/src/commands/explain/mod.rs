@@ -15,7 +15,8 @@ use problem::{Error, Exit, Finding, Problem, shell_quote};
 use super::{projects, traffic};
 use crate::{
     api_client::{
-        address::Connection, agent::AgentClient, settings::AgentSettings, subject::ResolvedArgument,
+        address::ConnectionFlags, agent::AgentClient, settings::AgentSettings,
+        subject::ResolvedArgument,
     },
     terminal::{
         finding,
@@ -34,7 +35,7 @@ pub struct Options {
     #[arg(value_name = "NAME|ID|PORT")]
     subject: String,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -84,7 +85,7 @@ pub(super) async fn run(
         output.lines(&lines)?;
         // Print the traffic last, since a host that is down delays it.
         if let Some(service) = service {
-            output.lines(&http_hint(&agent, service, &explanation).await)?;
+            output.lines(&http_mode_hint(&agent, service, &explanation).await)?;
             let lines = traffic_lines(&agent, service, output).await;
             output.lines(&lines)?;
         }
@@ -98,13 +99,17 @@ pub(super) async fn run(
 
 /// Returns a hint to switch a Compose service to `http` mode, which would add error and latency
 /// statistics. Returns `None` if the explanation already names the hosts that lack that mode.
-async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -> Option<String> {
+async fn http_mode_hint(
+    agent: &AgentClient,
+    name: &str,
+    explanation: &Explanation,
+) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
     if !name.contains('/') || steps.any(|step| step.step == routes::PROXY_MODE_PROBLEM_COMPONENT) {
         return None;
     }
     let Services { services, .. } = agent.services().await.ok()?;
-    let hint = projects::http_hints(&services, &|other| other == name).pop()?;
+    let hint = projects::http_mode_hints(&services, &|other| other == name).pop()?;
     Some(printable_message(&hint.to_string()))
 }
 
@@ -122,10 +127,10 @@ async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> V
         }
     };
     let mut lines = Vec::new();
-    for figures in recent.services.iter().filter(|figures| figures.failing) {
-        let problem = Problem::failed("calls", traffic::describe_failed_calls(figures))
+    for stats in recent.services.iter().filter(|stats| stats.failing) {
+        let problem = Problem::failed("calls", traffic::describe_failed_calls(stats))
             .fix("read the logs of its instances, and see what has changed")
-            .run(format!("sidecar history {}", shell_quote(service)));
+            .with_command(format!("sidecar history {}", shell_quote(service)));
         lines.push(format!(
             "{}: failing in the last minute",
             printable(service)
@@ -156,7 +161,7 @@ async fn fetch_explanation(
         Err(failure) if failure.exit == Exit::No => {}
         explanation => return explanation,
     }
-    let mut world = ExplainContext {
+    let mut context = ExplainContext {
         overview: agent.overview().await?,
         instances: agent.instances().await?.instances,
         hosts: agent.hosts().await?.hosts,
@@ -167,16 +172,16 @@ async fn fetch_explanation(
         is_tls: agent.endpoint.scheme == "https",
         ..ExplainContext::default()
     };
-    world.failures = agent
-        .fetch_check_failures(&world.select_remote_instances(subject))
+    context.failures = agent
+        .fetch_check_failures(&context.select_remote_instances(subject))
         .await;
-    if world.is_unknown_subject(subject)
+    if context.is_unknown_subject(subject)
         && agent.endpoint.is_this_host()
         && let Some(engine) = agent_docker_settings(agent, flags).await
     {
-        world.containers = engine.list_containers().await;
+        context.containers = engine.list_containers().await;
     }
-    Ok(explain(subject, &world))
+    Ok(explain(subject, &context))
 }
 
 /// Returns the agent's settings for the Docker daemon. If the agent does not publish its settings,

@@ -29,7 +29,7 @@ impl AgentProcess {
 
     /// Returns the `docker exec` or `podman exec` prefix for the agent's container, whose ID is
     /// taken from its cgroup.
-    pub(super) fn exec_prefix(self) -> Option<String> {
+    pub(super) fn container_exec_prefix(self) -> Option<String> {
         exec_prefix_from_cgroups(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
     }
 }

@@ -1,18 +1,18 @@
 //! `sidecar expel`: removes a host or a guest from the cluster for good.
 
-use api::schema::{Expelled, Host, HostProblem};
+use api::schema::{ExpelResponse, Host, HostKeyChangeProblem};
 use clap::Args;
 use problem::{Error, Exit, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
 
 use super::local_agent::LocalAgentHandle;
 use crate::{
-    api_client::address::Connection,
+    api_client::address::ConnectionFlags,
     terminal::{output::Output, text::short_fingerprints},
 };
 
 /// Maximum number of hosts named in one line of output.
-const HOSTS_NAMED_MAX: usize = 20;
+const HOSTS_IN_MESSAGE_MAX: usize = 20;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -21,7 +21,7 @@ pub struct Options {
     #[arg(value_name = "HOST")]
     host: String,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print the API's JSON document.
     #[arg(long)]
     json: bool,
@@ -30,7 +30,7 @@ pub struct Options {
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let command = format!("expel {}", shell_quote(&options.host));
     let running = LocalAgentHandle::find_with_join_line(&options.connection, &command).await?;
-    let proof = running.create_proof(&[])?;
+    let proof = running.write_proof_file(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
         Exit::Unreachable => Error::msg(format!(
@@ -55,7 +55,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
-fn expulsion_lines(expelled: &Expelled) -> Vec<String> {
+fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
     let host = match short_fingerprints(&expelled.fingerprints) {
         keys if keys.is_empty() => expelled.name.clone(),
         keys => format!("{} ({keys})", expelled.name),
@@ -70,23 +70,23 @@ fn expulsion_lines(expelled: &Expelled) -> Vec<String> {
     }];
     lines.push(format!(
         "confirmed by {}",
-        format_list_up_to(&expelled.confirmed, HOSTS_NAMED_MAX)
+        format_list_up_to(&expelled.confirmed, HOSTS_IN_MESSAGE_MAX)
     ));
     if !expelled.away.is_empty() {
-        let away = format_list_up_to(&expelled.away, HOSTS_NAMED_MAX);
+        let away = format_list_up_to(&expelled.away, HOSTS_IN_MESSAGE_MAX);
         lines.push(match expelled.guest {
             true => format!("offline, and notified when they return: {away}"),
             false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
         });
     }
-    for HostProblem { name, problem } in &expelled.unconfirmed {
+    for HostKeyChangeProblem { name, problem } in &expelled.unconfirmed {
         lines.push(format!("not confirmed: {name} {problem}"));
     }
     if expelled.guest {
         return lines;
     }
     if !expelled.ended_guests.is_empty() {
-        let guests = format_list_up_to(&expelled.ended_guests, HOSTS_NAMED_MAX);
+        let guests = format_list_up_to(&expelled.ended_guests, HOSTS_IN_MESSAGE_MAX);
         lines.push(format!(
             "also revoked, because the expelled host invited them: {guests}"
         ));
@@ -108,7 +108,7 @@ fn expulsion_lines(expelled: &Expelled) -> Vec<String> {
 /// Returns a warning about hosts that run version 0.4. In that version, a proxy process that has
 /// been replaced but is still running does not learn of an expulsion, so it keeps the expelled
 /// host's connections open.
-fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
+fn old_proxy_warning(expelled: &ExpelResponse, hosts: &[Host]) -> Option<String> {
     // Only 0.4.x needs the warning: earlier versions do not support expulsions at all.
     let earlier = hosts
         .iter()
@@ -119,7 +119,7 @@ fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
             "an old proxy process (version 0.4) keeps the connections of {} open: on \
              {}, kill every `sidecar proxy-worker` but the newest",
             expelled.name,
-            format_list_up_to(&earlier, HOSTS_NAMED_MAX)
+            format_list_up_to(&earlier, HOSTS_IN_MESSAGE_MAX)
         )
     })
 }

@@ -29,7 +29,7 @@ use zeroize::Zeroizing;
 
 use super::{join::send_join_line, local_agent::LocalAgentHandle};
 use crate::{
-    api_client::address::Connection,
+    api_client::address::ConnectionFlags,
     commands::drain::parse_duration_up_to,
     terminal::output::{Output, print_message},
 };
@@ -40,7 +40,7 @@ const DEFAULT_GUEST_INVITE_TTL: Duration = Duration::from_secs(8 * 3600);
 /// Maximum length of a guest's name, and maximum number of `--only` services in its invitation.
 /// Both are limited because every member stores them.
 const GUEST_NAME_BYTES_MAX: usize = 48;
-const GUEST_SCOPE_NAMES_MAX: usize = 64;
+const GUEST_ALLOWED_SERVICES_MAX: usize = 64;
 /// Maximum validity of a join line.
 const INVITE_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -57,7 +57,7 @@ pub struct Options {
     #[arg(long, conflicts_with = "uses")]
     guest: bool,
     /// Limit the guest to this service or project; may be repeated.
-    #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = parse_scope_name)]
+    #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = parse_allowed_service_name)]
     only: Vec<String>,
     /// Name the guest guest-NAME; default: a random name.
     #[arg(long, requires = "guest", value_parser = parse_guest_name)]
@@ -66,10 +66,10 @@ pub struct Options {
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_member_address)]
     via: Vec<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
-fn parse_scope_name(text: &str) -> Result<String, &'static str> {
+fn parse_allowed_service_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim().trim_end_matches('/');
     // Reject an empty name: an invitation that names no service would allow all services.
     match name.len() {
@@ -105,9 +105,9 @@ pub(crate) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    if options.only.len() > GUEST_SCOPE_NAMES_MAX {
+    if options.only.len() > GUEST_ALLOWED_SERVICES_MAX {
         return Err(Error::usage(format!(
-            "--only has {} names, expected at most {GUEST_SCOPE_NAMES_MAX}",
+            "--only has {} names, expected at most {GUEST_ALLOWED_SERVICES_MAX}",
             options.only.len()
         )));
     }
@@ -140,20 +140,20 @@ async fn ensure_cluster_key(
     if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
         return Ok(running);
     }
-    let order = JoinLineChange {
+    let request = JoinLineChange {
         line: None,
         address,
         may_leave: false,
     };
-    let (running, joined) = match send_join_line(running, &options.connection, flags, &order).await
-    {
-        // An older agent cannot store a join line, so it cannot switch to the `--via` address. It
-        // already has a key, so continue with its current address.
-        Err(_) if had_key => {
-            return LocalAgentHandle::await_start(&options.connection, "invite").await;
-        }
-        outcome => outcome?,
-    };
+    let (running, joined) =
+        match send_join_line(running, &options.connection, flags, &request).await {
+            // An older agent cannot store a join line, so it cannot switch to the `--via` address. It
+            // already has a key, so continue with its current address.
+            Err(_) if had_key => {
+                return LocalAgentHandle::await_start(&options.connection, "invite").await;
+            }
+            outcome => outcome?,
+        };
     if joined.restarts && !had_key {
         print_message("created a cluster key; this host is the first member of a private cluster");
         if address.is_none() {
@@ -187,18 +187,18 @@ async fn invite_guest(
     let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
     let random_name = || format!("{GUEST_NAME_PREFIX}{}", &fingerprint.to_short_hex()[..6]);
     let ttl = options.ttl.unwrap_or(DEFAULT_GUEST_INVITE_TTL);
-    let order = GuestRequest {
+    let request = GuestRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
-        key: line.pass_key(),
+        key: line.member_auth_key(),
         only: only.clone(),
         ttl,
     };
     let known = running.agent.instances().await?;
-    let order = Zeroizing::new(json::encode(&order));
+    let request = Zeroizing::new(json::encode(&request));
     let guest = running
         .agent
-        .invite_guest(running.create_proof(&order)?)
+        .invite_guest(running.write_proof_file(&request)?)
         .await?;
     output.write(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
     print_message(&format!(
@@ -231,15 +231,15 @@ async fn invite_host(
         InvitationSecret::new().map_err(rng_error)?,
         options.ttl.unwrap_or(DEFAULT_HOST_INVITE_TTL),
     );
-    let order = InvitationRequest {
+    let request = InvitationRequest {
         id: fingerprint_of(&secret.0),
         uses: options.uses,
         ttl,
     };
-    let order = json::encode(&order);
+    let request = json::encode(&request);
     let invitation = running
         .agent
-        .invite_hosts(running.create_proof(&order)?)
+        .invite_hosts(running.write_proof_file(&request)?)
         .await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use api::schema::{HostState, Hosts, Joined, Overview};
+use api::schema::{HostState, Hosts, JoinResponse, Overview};
 use clap::Args;
 use config::AgentFlags;
 use keys::{
@@ -23,7 +23,7 @@ use super::{
     unreachable_members,
 };
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, retry::RetryPolicy},
+    api_client::{address::ConnectionFlags, agent::AgentClient, retry::RetryPolicy},
     terminal::{
         output::{Output, print_message},
         table::Table,
@@ -33,7 +33,7 @@ use crate::{
 /// Retry policy while the agent restarts, joins and starts routing. Closing the old agent's
 /// connections can take 7 s by itself.
 const JOIN_RETRY_POLICY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(20),
+    timeout: Duration::from_secs(20),
     interval: POLL_INTERVAL,
 };
 /// Maximum length of the standard input.
@@ -48,7 +48,7 @@ pub struct Options {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(
@@ -61,13 +61,13 @@ pub(crate) async fn run(
     } else {
         Zeroizing::new(options.line.join(" "))
     };
-    let order = JoinLineChange {
+    let change = JoinLineChange {
         line: Some(extract_join_token(&text)?.encode().to_string()),
         address: None,
         may_leave: options.force,
     };
     let running = LocalAgentHandle::await_start(&options.connection, "join LINE").await?;
-    let (running, joined) = send_join_line(running, &options.connection, flags, &order).await?;
+    let (running, joined) = send_join_line(running, &options.connection, flags, &change).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
     let hosts = running.agent.hosts().await?;
     let unreachable = unreachable_members::unreachable_members_warning(&hosts.hosts).await;
@@ -78,9 +78,9 @@ pub(crate) async fn run(
         (false, _) => "this host is a member of that cluster already",
     });
     if !overview.status.ready {
-        let awaited = overview.status.awaited.join(", ");
+        let pending = overview.status.awaited.join(", ");
         print_message(&format!(
-            "its agent still waits for: {awaited}; see `sidecar doctor`"
+            "its agent still waits for: {pending}; see `sidecar doctor`"
         ));
     }
     if let Some(warning) = unreachable {
@@ -150,10 +150,10 @@ fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
 /// agent, and its response.
 pub(super) async fn send_join_line(
     running: LocalAgentHandle,
-    connection: &Connection,
+    connection: &ConnectionFlags,
     flags: &AgentFlags,
-    order: &JoinLineChange,
-) -> Result<(LocalAgentHandle, Joined), Error> {
+    change: &JoinLineChange,
+) -> Result<(LocalAgentHandle, JoinResponse), Error> {
     if !running.has_key()
         && (running.settings.0.misnamed_key
             || systemd_config_with_key(flags, true).await?.is_some())
@@ -169,15 +169,15 @@ pub(super) async fn send_join_line(
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
     let before = running.agent.overview().await?;
-    let order = Zeroizing::new(json::encode(order));
-    let joined = match running.agent.join(running.create_proof(&order)?).await {
+    let change = Zeroizing::new(json::encode(change));
+    let joined = match running.agent.join(running.write_proof_file(&change)?).await {
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
                 "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this binary",
                 before.agent_version
             )));
         }
-        answer => answer?,
+        response => response?,
     };
     if joined.restarts {
         poll_overview_until(&running.agent, |overview| {
@@ -222,7 +222,7 @@ async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overvi
         "the agent keeps retrying; to find the cause, such as a firewall, a small MTU, or a \
          SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts",
     )
-    .run("sidecar doctor");
+    .with_command("sidecar doctor");
     Err(problem.into())
 }
 
@@ -253,7 +253,7 @@ fn hosts_table(hosts: Hosts) -> Table {
         .into_iter()
         .filter(|host| host.state != HostState::Left)
     {
-        table.row(vec![
+        table.add_row(vec![
             host.name,
             host.state.to_string(),
             host.address.unwrap_or_default(),

@@ -16,7 +16,7 @@ use std::{
     path::Path,
 };
 
-use api::schema::{HostKind, HostProblem};
+use api::schema::{HostKeyChangeProblem, HostKind};
 use clap::Args;
 use config::{
     AgentFlags, Config, ResolvePurpose, Seed, UserDirectories,
@@ -38,8 +38,8 @@ use super::local_agent::{
     LocalAgentHandle, OTHER_STATE_DIRECTORY_TEXT, format_seeds, keys_file_error, state_directory,
 };
 use crate::{
-    api_client::address::{Connection, connect_address},
-    packaged::{PackagedService, ServiceRole},
+    api_client::address::{ConnectionFlags, local_connect_address},
+    packaged::{ServiceRole, SystemdService},
     terminal::output::{Output, print_message},
 };
 
@@ -62,7 +62,7 @@ pub struct Options {
     #[arg(long, value_name = "HOST", requires = "change")]
     without: Vec<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 pub(crate) async fn run(
@@ -125,7 +125,7 @@ async fn current_token(
         systemd_config_with_key(flags, running.is_some()).await?
     };
     let own = match flags.resolve_for(ResolvePurpose::Keyless) {
-        Ok(own) if !own.user_directories.may_hold_keys() => {
+        Ok(own) if !own.user_directories.may_store_gossip_keys() => {
             flags.resolve_with_directories(ResolvePurpose::Keyless, &UserDirectories::default())
         }
         own => own,
@@ -154,13 +154,13 @@ pub(super) async fn systemd_config_with_key(
     flags: &AgentFlags,
     is_running: bool,
 ) -> Result<Option<Config>, Error> {
-    let Some(packaged) = PackagedService::find(flags, is_running).await else {
+    let Some(packaged) = SystemdService::find(flags, is_running).await else {
         return Ok(None);
     };
     let Ok(settings) = &packaged.settings else {
         return Ok(None);
     };
-    let Some(place) = settings.written_key_location() else {
+    let Some(place) = settings.attempted_key_location() else {
         return Ok(None);
     };
     if matches!(
@@ -227,9 +227,9 @@ impl Options {
         change: &str,
         running: &LocalAgentHandle,
     ) -> Result<bool, Error> {
-        let (agent, proof) = (&running.agent, running.create_proof(&[])?);
+        let (agent, proof) = (&running.agent, running.write_proof_file(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
-        for HostProblem { name, problem } in &report.hosts {
+        for HostKeyChangeProblem { name, problem } in &report.hosts {
             print_message(&format!("{name} {problem}"));
         }
         for name in &self.without {
@@ -273,7 +273,7 @@ impl LocalAgentHandle {
                     directory,
                 )
             }
-            _ => return Ok(self.token_with_key(&self.initial_keys()?)),
+            _ => return Ok(self.join_token_for_keys(&self.load_or_create_initial_keys()?)),
         };
         let own = configured_keys(&own, None).await.ok().flatten();
         let is_shared = path.and_then(|path| self.sees_same_file(path));
@@ -282,11 +282,11 @@ impl LocalAgentHandle {
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
             reason = match self.test_key(&keys).await {
-                KeyTestResult::Accepted => return Ok(self.token_with_key(&keys)),
+                KeyTestResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
                 // No response, perhaps because SIDECAR_GOSSIP_ALLOW excludes this host. Trust the
                 // key anyway, as it comes from the agent's own file.
                 KeyTestResult::Unanswered if is_shared == Some(true) => {
-                    return Ok(self.token_with_key(&keys));
+                    return Ok(self.join_token_for_keys(&keys));
                 }
                 KeyTestResult::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
@@ -307,7 +307,7 @@ impl LocalAgentHandle {
     async fn test_key(&self, keys: &KeyDocument) -> KeyTestResult {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
-        let bound = connect_address(self.config.gossip_bind);
+        let bound = local_connect_address(self.config.gossip_bind);
         // With an allow list, try the advertised address first: such lists seldom include loopback.
         let mut addresses = [Some(bound), announced];
         if !self.config.gossip_security.allow_from.is_empty() {
@@ -331,7 +331,7 @@ impl LocalAgentHandle {
 
     /// Loads or creates the keys for an agent that has none yet and gossips in plain text. The
     /// agent uses them after a restart.
-    fn initial_keys(&self) -> Result<KeyDocument, Error> {
+    fn load_or_create_initial_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) || self.settings.is_in_other_netns() {
             return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
@@ -353,12 +353,13 @@ impl LocalAgentHandle {
         }
         let keys = load_or_create_keys(directory, self.hosts.len() > 1)?;
         if self.settings.user_directories().state.is_some() {
-            give_keys_to_owner(directory).map_err(|error| keys_file_error(directory, &error))?;
+            chown_keys_to_directory_owner(directory)
+                .map_err(|error| keys_file_error(directory, &error))?;
         }
         Ok(keys)
     }
 
-    fn token_with_key(&self, keys: &KeyDocument) -> JoinToken {
+    fn join_token_for_keys(&self, keys: &KeyDocument) -> JoinToken {
         build_token(keys, &self.config, self.seeds())
     }
 }
@@ -400,7 +401,7 @@ fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinT
     JoinToken {
         key: keys.primary().clone(),
         is_invitation: false,
-        is_open: keys.protection != EncryptionMode::Private,
+        is_open: keys.encryption_mode != EncryptionMode::Private,
         is_private: config.gossip_security.is_private,
         cluster_name: config.cluster_name.clone(),
         seeds,
@@ -440,19 +441,20 @@ fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, E
     // If the cluster gossips in plain text, ignore stored keys that require encryption, because
     // they are left over from earlier. An agent that started with them would lose contact with the
     // cluster, and other hosts may have newer keys.
-    if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == EncryptionMode::Open) {
+    if let Some(keys) = keys.filter(|keys| !is_open || keys.encryption_mode == EncryptionMode::Open)
+    {
         return Ok(keys);
     }
     let key = new_key().map_err(|error| Error::msg(error.to_string()))?;
     let keys = KeyDocument::new(key, is_open);
-    state_files::store_new_cluster(directory, keys.clone())
+    state_files::store_new_cluster_keys(directory, keys.clone())
         .map_err(|error| keys_file_error(directory, &error))?;
     Ok(keys)
 }
 
 /// Gives the keys that this command stored under `sudo` to the state directory's owner, so that an
 /// agent running as that user can read them.
-fn give_keys_to_owner(directory: &Path) -> io::Result<()> {
+fn chown_keys_to_directory_owner(directory: &Path) -> io::Result<()> {
     let owner = fs::metadata(directory)?.uid();
     lchown(directory.join(state_files::KEYS_FILE), Some(owner), None)
 }
@@ -515,7 +517,7 @@ mod tests {
         }
 
         fn store(&self, document: KeyDocument) {
-            state_files::store_new_cluster(self.0.path(), document).unwrap();
+            state_files::store_new_cluster_keys(self.0.path(), document).unwrap();
         }
     }
 
@@ -529,7 +531,7 @@ mod tests {
         let stopped = host.token().await;
         assert!(stopped.is_open && stopped.key == open.key);
         assert_eq!(host.keys(), before);
-        let private = KeyDocument::from_token(&open).with_protection(EncryptionMode::Private);
+        let private = KeyDocument::from_token(&open).with_encryption_mode(EncryptionMode::Private);
         host.store(private);
         let before = host.keys();
         assert!(!host.token().await.is_open);
@@ -546,7 +548,7 @@ mod tests {
         // Another host has stored the earlier keys.
         let other = OwnHost::new();
         other.start(&earlier);
-        assert_eq!(other.start(&now).protection, EncryptionMode::Open);
+        assert_eq!(other.start(&now).encryption_mode, EncryptionMode::Open);
     }
 
     #[tokio::test]

@@ -15,14 +15,14 @@ use problem::{Error, Exit};
 
 use super::agent_process::AgentProcess;
 use crate::api_client::{
-    address::Connection, agent::AgentClient, retry::RetryPolicy, settings::AgentSettings,
+    address::ConnectionFlags, agent::AgentClient, retry::RetryPolicy, settings::AgentSettings,
 };
 
 /// Maximum number of seeds in a join line: one that responds is enough.
 const JOIN_LINE_SEEDS_MAX: usize = 3;
 /// Retry policy for an agent that has just been started.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
-    within: Duration::from_secs(3),
+    timeout: Duration::from_secs(3),
     interval: POLL_INTERVAL,
 };
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -47,7 +47,7 @@ pub(super) struct LocalAgentHandle {
 impl LocalAgentHandle {
     /// Finds this host's agent; `None` if none is running. Fails if its cluster has excluded it.
     pub(super) async fn find(
-        connection: &Connection,
+        connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
         let running = Self::find_even_if_excluded(connection, command).await?;
@@ -56,7 +56,10 @@ impl LocalAgentHandle {
 
     /// Waits for this host's agent, which may be starting or restarting. Succeeds even if its
     /// cluster has excluded it.
-    pub(super) async fn await_start(connection: &Connection, command: &str) -> Result<Self, Error> {
+    pub(super) async fn await_start(
+        connection: &ConnectionFlags,
+        command: &str,
+    ) -> Result<Self, Error> {
         let find = async || {
             Self::find_even_if_excluded(connection, command)
                 .await?
@@ -75,7 +78,7 @@ impl LocalAgentHandle {
     }
 
     async fn find_even_if_excluded(
-        connection: &Connection,
+        connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
         let agent = AgentClient::from_connection(connection)?;
@@ -101,14 +104,14 @@ impl LocalAgentHandle {
         {
             return Ok(None);
         }
-        let remedy = container_remedy(None, command);
+        let remedy = run_in_container_advice(None, command);
         let text = format!("an agent runs on this host, but {failure}; {remedy}");
         Err(Error::msg(text).with_exit(Exit::Unreachable))
     }
 
     /// Finds this host's agent. Fails unless it is running and has a join line.
     pub(super) async fn find_with_join_line(
-        connection: &Connection,
+        connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Self, Error> {
         let running = Self::find_even_if_excluded(connection, command).await?;
@@ -140,7 +143,10 @@ impl LocalAgentHandle {
         let config = settings.config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this endpoint.
-        let exclusion = agent.key_exclusion_reason().await.unwrap_or_default();
+        let exclusion = agent
+            .missing_cluster_keys_reason()
+            .await
+            .unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
@@ -187,13 +193,13 @@ impl LocalAgentHandle {
 
     /// Returns the error for a command that lacks access to the agent's files and variables.
     pub(super) fn no_access_error(&self, reason: &str) -> Error {
-        let remedy = container_remedy(self.process, &self.command);
+        let remedy = run_in_container_advice(self.process, &self.command);
         Error::msg(format!("{reason}; {remedy}"))
     }
 
     /// Writes the single-use proof file that authorises one request to the agent and carries
     /// `content`.
-    pub(super) fn create_proof(&self, content: &[u8]) -> Result<Option<CommandProof>, Error> {
+    pub(super) fn write_proof_file(&self, content: &[u8]) -> Result<Option<CommandProof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) {
             return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
@@ -211,7 +217,7 @@ impl LocalAgentHandle {
     #[cfg(test)]
     pub(super) fn for_tests(config: Config, hosts: Vec<Host>) -> Self {
         Self {
-            agent: AgentClient::from_connection(&Connection::default()).unwrap(),
+            agent: AgentClient::from_connection(&ConnectionFlags::default()).unwrap(),
             settings: sys::json::decode(r#"{"settings":[]}"#).unwrap(),
             config,
             hosts,
@@ -228,8 +234,8 @@ fn no_agent_error() -> Error {
     Error::msg(text).with_exit(Exit::Unreachable)
 }
 
-fn container_remedy(process: Option<AgentProcess>, command: &str) -> String {
-    let exec = process.and_then(AgentProcess::exec_prefix);
+fn run_in_container_advice(process: Option<AgentProcess>, command: &str) -> String {
+    let exec = process.and_then(AgentProcess::container_exec_prefix);
     let exec = exec.as_deref().unwrap_or("docker exec sidecar");
     format!(
         "run the command with the agent's variables, or in its container: `{exec} sidecar {command}`"

@@ -15,7 +15,7 @@ use crate::terminal::text::printable;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of members to test, and maximum number to name in the warning.
 const MEMBERS_TESTED_MAX: usize = 128;
-const MEMBERS_NAMED_MAX: usize = 4;
+const MEMBERS_IN_MESSAGE_MAX: usize = 4;
 
 /// Returns the warning about the live members to which this host cannot connect, if there are any.
 pub(super) async fn unreachable_members_warning(hosts: &[Host]) -> Option<String> {
@@ -38,7 +38,7 @@ pub(super) async fn unreachable_members_warning(hosts: &[Host]) -> Option<String
         format!(
             "warning: this host cannot connect to {}, so it cannot use the services there; on each such member, open that \
              port, or set SIDECAR_ADVERTISE_IP to an address that all hosts reach and restart the agent",
-            format_list_up_to(&unreachable, MEMBERS_NAMED_MAX)
+            format_list_up_to(&unreachable, MEMBERS_IN_MESSAGE_MAX)
         )
     })
 }

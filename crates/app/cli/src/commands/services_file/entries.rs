@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use api::schema::{Instances, RouteObstacle, Routes};
+use api::schema::{Instances, Routes, UnroutedReason};
 use catalog::{Protocol, Timestamp};
 use dns::names::assign_labels;
 
@@ -42,7 +42,7 @@ fn add_protocol_entries(
     let protocol = protocol.as_str();
     let excluded = routing.excluded.iter();
     let lost = excluded.filter(|claim| {
-        claim.reason == RouteObstacle::PortOwned && claim.protocol.as_str() == protocol
+        claim.reason == UnroutedReason::PortOwned && claim.protocol.as_str() == protocol
     });
     let lost: HashSet<_> = lost
         .map(|claim| (&claim.service, claim.service_port))

@@ -30,7 +30,7 @@ use tokio::time::timeout;
 
 use super::until_interrupted;
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, events::Subscription},
+    api_client::{address::ConnectionFlags, agent::AgentClient, events::Subscription},
     terminal::output::{Output, RecurringMessages, print_message},
 };
 
@@ -58,7 +58,7 @@ pub struct Options {
     #[arg(long, requires = "file")]
     in_place: bool,
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
@@ -86,9 +86,9 @@ async fn fetch_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
         // Fail, because an empty result would look as if there were no services.
-        let awaited = overview.status.awaited.join(", ");
+        let pending = overview.status.awaited.join(", ");
         return Err(Error::msg(format!(
-            "the agent at {} does not know the cluster yet; it is waiting for: {awaited}",
+            "the agent at {} does not know the cluster yet; it is waiting for: {pending}",
             agent.endpoint
         )));
     }
@@ -103,18 +103,21 @@ async fn keep_file_updated(
     file: &mut ServicesFile<'_>,
 ) -> Result<Exit, Error> {
     let mut changes = None;
-    let mut trouble = RecurringMessages::default();
+    let mut error_messages = RecurringMessages::default();
     loop {
         match fetch_entries(agent).await {
             Ok(entries) => {
                 file.update(&entries)?;
-                trouble.set([]);
+                error_messages.update_and_print_new([]);
             }
             Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
                 return Err(failure);
             }
             // Leave the file as it is until the agent responds again.
-            Err(failure) => trouble.set([format!("{failure}; the file is not changed")]),
+            Err(failure) => {
+                error_messages
+                    .update_and_print_new([format!("{failure}; the file is not changed")]);
+            }
         }
         tokio::time::sleep(POLL_INTERVAL_MIN).await;
         // Check the file after the timeout, even without a change event.
@@ -165,7 +168,7 @@ impl ServicesFile<'_> {
                     }
                 }
             }
-            self.notices.set(left_out);
+            self.notices.update_and_print_new(left_out);
             let new = others.with_block(&format_block(&ports));
             if new == old {
                 return Ok(());

@@ -33,7 +33,7 @@ pub(super) fn replace(
     let path = fs::canonicalize(path)?;
     if !in_place {
         match replace_by_rename(&path, old, new) {
-            Err(error) if cannot_be_renamed(&error) => {}
+            Err(error) if requires_in_place_write(&error) => {}
             done => return done,
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn replace(
 
 /// Returns whether a failed rename should be retried as a write in place. That applies to a mounted
 /// file (which is busy), and to a writable file in a read-only directory.
-fn cannot_be_renamed(error: &io::Error) -> bool {
+fn requires_in_place_write(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ResourceBusy

@@ -17,7 +17,7 @@ use problem::{Error, Exit, Problem};
 use self::report::{StatusReport, StatusResponses};
 use super::{services::describe_failed_checks, traffic::FailingTraffic};
 use crate::{
-    api_client::{address::Connection, agent::AgentClient, staleness},
+    api_client::{address::ConnectionFlags, agent::AgentClient, staleness},
     terminal::output::Output,
 };
 
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     /// Print JSON, with all projects and problems.
     #[arg(long)]
     json: bool,
@@ -33,19 +33,19 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let mut documents = Box::pin(fetch_inputs(&agent)).await?;
-    documents.checks = describe_failed_checks(
+    let mut responses = Box::pin(fetch_inputs(&agent)).await?;
+    responses.checks = describe_failed_checks(
         &agent,
-        &documents.overview,
-        documents.services.iter(),
-        &documents.instances,
+        &responses.overview,
+        responses.services.iter(),
+        &responses.instances,
     )
     .await;
-    let report = StatusReport::build(&documents, &agent.endpoint);
+    let report = StatusReport::build(&responses, &agent.endpoint);
     if options.json {
         output.json(&staleness::mark_if_stale(
             &encode(&report),
-            &documents.overview,
+            &responses.overview,
         ))?;
     } else {
         let lines = screen::screen_lines(&report, output);
@@ -64,9 +64,9 @@ pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
 async fn fetch_inputs(agent: &AgentClient) -> Result<StatusResponses, Error> {
     // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
     let (local, cluster, failing) = tokio::join!(
-        agent.probed_local_status(),
+        agent.local_status_after_probe(),
         agent.cluster_problems(),
-        FailingTraffic::fetch_fully(agent)
+        FailingTraffic::fetch_both_windows(agent)
     );
     let local = local?;
     let overview = agent.overview().await?;

@@ -6,13 +6,13 @@ use std::{
 };
 
 use api::schema::{
-    Cause, ClusterProblem, ClusterProblems, Condition, Host, HostState, Instance, Local, Overview,
-    ServiceSummary,
+    ClusterProblem, ClusterProblems, Host, HostState, Instance, LocalStatusResponse, OutageCause,
+    Overview, ServiceCondition, ServiceSummary,
 };
 use discovery::SourceName;
 use keys::problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT};
 use net::bind_address::reachable_ip;
-use problem::{Code, Finding, Problem, Severity, shell_quote};
+use problem::{Finding, Problem, ProblemCode, Severity, shell_quote};
 use serde::Serialize;
 use sys::text::pluralize;
 
@@ -26,7 +26,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct StatusResponses {
     pub(super) overview: Overview,
-    pub(super) local: Local,
+    pub(super) local: LocalStatusResponse,
     pub(super) cluster: ClusterProblems,
     pub(super) services: Vec<ServiceSummary>,
     pub(super) instances: Vec<Instance>,
@@ -47,7 +47,7 @@ impl StatusResponses {
     fn down_services(&self) -> Vec<String> {
         let mut names = self.failing.down_services(&self.services);
         names.retain(|name| {
-            !self.is_being_replaced(name) || self.failing.describe_service(name).is_some()
+            !self.is_being_replaced(name) || self.failing.describe_service_failures(name).is_some()
         });
         names
     }
@@ -77,36 +77,36 @@ pub(super) struct StatusReport<'a> {
 }
 
 impl<'a> StatusReport<'a> {
-    pub(super) fn build(documents: &'a StatusResponses, place: &AgentEndpoint) -> Self {
+    pub(super) fn build(responses: &'a StatusResponses, endpoint: &AgentEndpoint) -> Self {
         let StatusResponses {
             overview, services, ..
-        } = documents;
-        let own = documents.hosts.iter().find(|host| host.own);
+        } = responses;
+        let own = responses.hosts.iter().find(|host| host.own);
         let count = |wanted| {
             services
                 .iter()
                 .filter(|service| service.condition() == wanted)
                 .count()
         };
-        let (mut problems, warnings): (Vec<_>, Vec<_>) = ordered_problems(documents)
+        let (mut problems, warnings): (Vec<_>, Vec<_>) = ordered_problems(responses)
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
         // List Docker outages first: they cause other failures, such as services that are down.
-        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.component());
+        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.problem_component());
         problems.extend(warnings);
-        let next_step = problems.first().map(next_step);
+        let next_step = problems.first().map(suggested_command);
         let problems: Vec<Problem> = problems.into_iter().map(prefix_with_hosts).collect();
         let needs_hint = |name: &str| {
             let names_host = |problem: &Problem| {
                 problem.part == routes::PROXY_MODE_PROBLEM_COMPONENT && problem.subject == name
             };
-            documents.failing.has_calls(name) && !problems.iter().any(names_host)
+            responses.failing.has_calls(name) && !problems.iter().any(names_host)
         };
-        let notes = documents.cluster.notes.iter();
+        let notes = responses.cluster.notes.iter();
         let mut hints: Vec<_> = notes
             .map(|note| Problem::warning("cluster", note))
             .collect();
-        hints.extend(projects::http_hints(services, &needs_hint));
+        hints.extend(projects::http_mode_hints(services, &needs_hint));
         if problems.is_empty()
             && overview.is_single_host()
             && overview.status.encrypted == Some(false)
@@ -114,11 +114,11 @@ impl<'a> StatusReport<'a> {
             hints.push(
                 Problem::warning("keys", "this host has no key")
                     .fix(JOIN_OR_CREATE_HINT)
-                    .run(INVITE_COMMAND),
+                    .with_command(INVITE_COMMAND),
             );
         }
         hints.extend(
-            documents
+            responses
                 .failing
                 .missing_stats_message()
                 .map(|gap| Problem::warning("traffic", gap)),
@@ -126,11 +126,11 @@ impl<'a> StatusReport<'a> {
         Self {
             overview,
             address: own.and_then(|host| host.address.as_deref()),
-            page: web_ui_url(place, own.and_then(Host::ip), documents),
-            up: count(Condition::Up),
-            degraded: count(Condition::Degraded),
-            down: documents.down_services().len(),
-            projects: hosts_by_project(documents),
+            page: web_ui_url(endpoint, own.and_then(Host::ip), responses),
+            up: count(ServiceCondition::Up),
+            degraded: count(ServiceCondition::Degraded),
+            down: responses.down_services().len(),
+            projects: hosts_by_project(responses),
             problems: problems.into_iter().map(Finding::from).collect(),
             next_step,
             hints: Vec::from_iter(
@@ -144,22 +144,22 @@ impl<'a> StatusReport<'a> {
 
 /// Returns one warning that summarises the problems of the rest of the cluster, which this host's
 /// agent does not list as its own.
-pub(super) fn cluster_warning(documents: &StatusResponses) -> Option<Problem> {
-    let count = host_state_problems(documents).len()
-        + service_problems(documents).len()
-        + member_problems(documents).count();
-    let what = match &documents.down_services()[..] {
+pub(super) fn cluster_warning(responses: &StatusResponses) -> Option<Problem> {
+    let count = host_state_problems(responses).len()
+        + service_problems(responses).len()
+        + member_problems(responses).count();
+    let what = match &responses.down_services()[..] {
         [] if count == 0 => return None,
         [] => format!("the cluster has {}", pluralize(count, "problem")),
         [name] => format!("service {name} is down"),
         names => format!("services are down: {}", abbreviated_list(names)),
     };
-    Some(Problem::warning("cluster", what).run("sidecar status"))
+    Some(Problem::warning("cluster", what).with_command("sidecar status"))
 }
 
 /// Returns the command or advice to suggest for a problem. For a host's own problems that is
 /// `sidecar doctor`, which shows their fixes in full.
-fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
+fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     let says_more = ["sidecar explain ", "sidecar members"]
         .iter()
         .any(|start| problem.command.starts_with(start));
@@ -180,24 +180,28 @@ fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> P
 
 /// Returns the web UI's URL. The user's browser is seldom on the agent's host, so prefers the
 /// host's own address to loopback if the API listens on it.
-fn web_ui_url(place: &AgentEndpoint, own: Option<IpAddr>, documents: &StatusResponses) -> String {
+fn web_ui_url(
+    endpoint: &AgentEndpoint,
+    own: Option<IpAddr>,
+    responses: &StatusResponses,
+) -> String {
     let is_open =
-        |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
-    let own = own.filter(|_| place.is_this_host());
-    match documents.bound.iter().find(is_open).zip(own) {
-        Some((bound, own)) => place
+        |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == endpoint.address.port;
+    let own = own.filter(|_| endpoint.is_this_host());
+    match responses.bound.iter().find(is_open).zip(own) {
+        Some((bound, own)) => endpoint
             .with_host(&reachable_ip(bound.ip(), own).to_string())
             .url("/ui/"),
-        None => place.url("/ui/"),
+        None => endpoint.url("/ui/"),
     }
 }
 
-fn hosts_by_project(documents: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
+fn hosts_by_project(responses: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
     let mut projects = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
-    let services = documents
+    let services = responses
         .services
         .iter()
-        .filter(|service| service.condition() != Condition::Idle);
+        .filter(|service| service.condition() != ServiceCondition::Idle);
     for (project, name) in services.filter_map(projects::split_project_name) {
         projects
             .entry(project)
@@ -206,7 +210,7 @@ fn hosts_by_project(documents: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
             .or_default();
     }
     let mut copies = BTreeSet::new();
-    for service in &documents.services {
+    for service in &responses.services {
         copies.extend(
             service
                 .second_copies
@@ -217,8 +221,12 @@ fn hosts_by_project(documents: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
     let is_shown = |instance: &&Instance| {
         !instance.is_removed() && !copies.contains(&(&*instance.name, &*instance.hostname))
     };
-    for instance in documents.instances.iter().filter(is_shown) {
-        if let Some((project, name)) = instance.project.as_ref().zip(instance.short_name()) {
+    for instance in responses.instances.iter().filter(is_shown) {
+        if let Some((project, name)) = instance
+            .project
+            .as_ref()
+            .zip(instance.compose_service_name())
+        {
             let services = projects.entry(&*project.name).or_default();
             services
                 .entry(name)
@@ -231,8 +239,8 @@ fn hosts_by_project(documents: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
 
 /// Returns all problems, with likely causes before their effects: first those of this host, then
 /// those of other hosts, then those of services.
-fn ordered_problems(documents: &StatusResponses) -> Vec<ClusterProblem> {
-    let status = &documents.overview.status;
+fn ordered_problems(responses: &StatusResponses) -> Vec<ClusterProblem> {
+    let status = &responses.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
@@ -244,8 +252,8 @@ fn ordered_problems(documents: &StatusResponses) -> Vec<ClusterProblem> {
         ..stale
     });
     let mut problems = Vec::from_iter(stale.or(unready));
-    let own = documents.local.problems.iter();
-    let own = own.filter(|own| !is_redundant_check_warning(own, documents));
+    let own = responses.local.problems.iter();
+    let own = own.filter(|own| !is_redundant_check_warning(own, responses));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
@@ -254,59 +262,59 @@ fn ordered_problems(documents: &StatusResponses) -> Vec<ClusterProblem> {
     // other failure.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
-        .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));
+        .partition(|own| own.part == "seeds" || own.code == Some(ProblemCode::MissingService));
     problems.extend(failures);
-    problems.extend(host_state_problems(documents));
+    problems.extend(host_state_problems(responses));
     problems.extend(effects);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
-        member_problems(documents)
+        member_problems(responses)
             .filter(move |entry| entry.problem.severity == severity)
             .cloned()
     };
     problems.extend(of_members(Severity::Failed));
-    problems.extend(service_problems(documents).into_iter().map(Into::into));
+    problems.extend(service_problems(responses).into_iter().map(Into::into));
     problems.extend(warnings.into_iter().map(Into::into));
     problems.extend(of_members(Severity::Warning));
     problems
 }
 
-fn member_problems(documents: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
-    let reported = documents.cluster.problems.iter();
-    reported.filter(|entry| !is_redundant_check_warning(&entry.problem, documents))
+fn member_problems(responses: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
+    let reported = responses.cluster.problems.iter();
+    reported.filter(|entry| !is_redundant_check_warning(&entry.problem, responses))
 }
 
 /// Whether a health check warning is redundant, because the report already gives the same cause for
 /// its service, or because a running deploy is replacing that service.
-fn is_redundant_check_warning(problem: &Problem, documents: &StatusResponses) -> bool {
+fn is_redundant_check_warning(problem: &Problem, responses: &StatusResponses) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
-    let instance = documents
+    let instance = responses
         .instances
         .iter()
         .find(|instance| instance.id == problem.subject);
-    if instance.is_some_and(|instance| documents.is_being_replaced(&instance.name)) {
+    if instance.is_some_and(|instance| responses.is_being_replaced(&instance.name)) {
         return true;
     }
     let instance = instance.filter(|instance| instance.is_unhealthy());
     let service = instance.and_then(|instance| {
-        documents
+        responses
             .services
             .iter()
             .find(|service| service.name == instance.name)
     });
     service.is_some_and(|service| {
-        let evidence = documents.checks.get(&service.name);
+        let evidence = responses.checks.get(&service.name);
         let has_its_cause =
             service.is_down() || evidence.is_some_and(|evidence| evidence.contains(&problem.cause));
         problem.cause.is_empty() || (service.instances.unhealthy == 1 && has_its_cause)
     })
 }
 
-fn host_state_problems(documents: &StatusResponses) -> Vec<Problem> {
+fn host_state_problems(responses: &StatusResponses) -> Vec<Problem> {
     let with_state =
-        |state| Vec::from_iter(documents.hosts.iter().filter(|host| host.state == state));
+        |state| Vec::from_iter(responses.hosts.iter().filter(|host| host.state == state));
     let names = |hosts: &[&Host]| {
         abbreviated_list(&Vec::from_iter(hosts.iter().map(|host| host.name.clone())))
     };
@@ -317,7 +325,7 @@ fn host_state_problems(documents: &StatusResponses) -> Vec<Problem> {
             let heard = host
                 .last_heard
                 .as_ref()
-                .map(|time| format_age(time, &documents.overview.now));
+                .map(|time| format_age(time, &responses.overview.now));
             let dead = Problem::failed("hosts", format!("host {} is dead", host.name));
             problems.push(
                 dead.because(
@@ -333,7 +341,7 @@ fn host_state_problems(documents: &StatusResponses) -> Vec<Problem> {
         }
     }
     let suspects = with_state(HostState::Suspect);
-    let mut reported = documents.cluster.problems.iter();
+    let mut reported = responses.cluster.problems.iter();
     if !suspects.is_empty() && !reported.any(|entry| entry.problem.part == "hosts") {
         problems.push(Problem::warning(
             "hosts",
@@ -342,26 +350,26 @@ fn host_state_problems(documents: &StatusResponses) -> Vec<Problem> {
     }
     problems
         .into_iter()
-        .map(|problem| problem.run("sidecar members"))
+        .map(|problem| problem.with_command("sidecar members"))
         .collect()
 }
 
-fn service_problems(documents: &StatusResponses) -> Vec<Problem> {
+fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
     let StatusResponses {
         services, failing, ..
-    } = documents;
+    } = responses;
     let about = |name: &str, problem: Problem| {
         problem
             .about(name)
-            .run(format!("sidecar explain {}", shell_quote(name)))
+            .with_command(format!("sidecar explain {}", shell_quote(name)))
     };
     let causes = |service: &ServiceSummary| {
-        services::format_causes(service, documents.checks.get(&service.name), failing)
+        services::format_causes(service, responses.checks.get(&service.name), failing)
     };
     let mut problems = Vec::new();
-    for name in documents.down_services() {
+    for name in responses.down_services() {
         let service = services.iter().find(|service| service.name == name);
-        let cause = service.map_or_else(|| Cause::NO_INSTANCE_TEXT.to_owned(), causes);
+        let cause = service.map_or_else(|| OutageCause::NO_INSTANCE_TEXT.to_owned(), causes);
         problems.push(about(
             &name,
             Problem::failed("services", format!("{name} is down")).because(cause),
@@ -373,10 +381,10 @@ fn service_problems(documents: &StatusResponses) -> Vec<Problem> {
     {
         let name = &service.name;
         let problem = match service.condition() {
-            _ if failing.describe_service(name).is_some() => {
+            _ if failing.describe_service_failures(name).is_some() => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
-            Condition::Degraded if !documents.is_being_replaced(name) => {
+            ServiceCondition::Degraded if !responses.is_being_replaced(name) => {
                 Problem::warning("services", format!("{name} is degraded"))
             }
             _ => continue,

@@ -42,22 +42,22 @@ pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<St
     };
     let mut projects = project_lines(report);
     // The `+ 2` is for the blank rows above the projects and above the problems.
-    let mut room = SCREEN_ROWS_MAX.saturating_sub(
+    let mut available_rows = SCREEN_ROWS_MAX.saturating_sub(
         count_screen_rows(&lines, width)
             + count_screen_rows(std::slice::from_ref(&advice), width)
             + 2,
     );
-    let for_projects = room
+    let for_projects = available_rows
         .saturating_sub(count_screen_rows(&problems, width))
         .max(PROJECT_ROWS_MIN);
     truncate_to_rows(&mut projects, for_projects, width, |_| {
         "… more: `sidecar services`".to_owned()
     });
-    room = room.saturating_sub(count_screen_rows(&projects, width));
-    truncate_to_rows(&mut problems, room, width, |more| {
+    available_rows = available_rows.saturating_sub(count_screen_rows(&projects, width));
+    truncate_to_rows(&mut problems, available_rows, width, |more| {
         format!("… {more} more: `sidecar doctor`, `sidecar services`")
     });
-    room = room.saturating_sub(count_screen_rows(&problems, width));
+    available_rows = available_rows.saturating_sub(count_screen_rows(&problems, width));
     problems.push(advice);
     for hint in &report.hints {
         let mut line = printable_message(&hint.what);
@@ -66,9 +66,10 @@ pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<St
                 .iter()
                 .map(|fix| format!("; {}", printable_message(fix))),
         );
-        if let Some(left) = room.checked_sub(count_screen_rows(std::slice::from_ref(&line), width))
+        if let Some(left) =
+            available_rows.checked_sub(count_screen_rows(std::slice::from_ref(&line), width))
         {
-            room = left;
+            available_rows = left;
             problems.push(line);
         }
     }
@@ -184,15 +185,15 @@ fn count_screen_rows(lines: &[String], width: usize) -> usize {
 /// number and formats the final line.
 fn truncate_to_rows(
     lines: &mut Vec<String>,
-    room: usize,
+    available_rows: usize,
     width: usize,
     rest: impl Fn(usize) -> String,
 ) {
-    if count_screen_rows(lines, width) <= room {
+    if count_screen_rows(lines, width) <= available_rows {
         return;
     }
     let kept = (1..lines.len())
-        .take_while(|count| count_screen_rows(&lines[..*count], width) < room)
+        .take_while(|count| count_screen_rows(&lines[..*count], width) < available_rows)
         .count();
     let more = lines.len() - kept;
     lines.truncate(kept);

@@ -17,11 +17,11 @@ pub(super) struct RepeatFilter {
     /// host. Notes have no host, so they are printed once for the whole deploy.
     printed: BTreeSet<(Option<String>, String)>,
     /// The result of watching each service's traffic, by service.
-    watches: BTreeMap<String, TrafficWatch>,
+    watches: BTreeMap<String, TrafficWatchResult>,
 }
 
 #[derive(Debug)]
-enum TrafficWatch {
+enum TrafficWatchResult {
     /// The service saw requests on at least one host.
     Called,
     Idle {
@@ -58,13 +58,15 @@ impl RepeatFilter {
         let is_idle =
             step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS_REASON);
         for service in step.services().filter(|_| step.sign != StepStatus::Running) {
-            let idle = || TrafficWatch::Idle {
+            let idle = || TrafficWatchResult::Idle {
                 reason: reason.to_owned(),
                 hosts: BTreeSet::new(),
             };
             match self.watches.entry(service.to_owned()).or_insert_with(idle) {
-                TrafficWatch::Idle { hosts, .. } if is_idle => drop(hosts.insert(host.to_owned())),
-                watch => *watch = TrafficWatch::Called,
+                TrafficWatchResult::Idle { hosts, .. } if is_idle => {
+                    hosts.insert(host.to_owned());
+                }
+                watch => *watch = TrafficWatchResult::Called,
             }
         }
         is_idle.then(|| {
@@ -80,7 +82,7 @@ impl RepeatFilter {
     pub(super) fn final_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
-            if let TrafficWatch::Idle { reason, hosts } = watch {
+            if let TrafficWatchResult::Idle { reason, hosts } = watch {
                 let (all_hosts, services) = by_reason.entry(reason).or_default();
                 all_hosts.extend(hosts.iter().map(String::as_str));
                 services.push(service);

@@ -152,13 +152,14 @@ fn redraw() -> bool {
     // Draw nothing before the first step, as `ssh` may be asking for a password.
     if !board.is_empty() {
         let output = Output::stdout();
-        let lines = pad_host_names(board.lines(Instant::now(), live::lines_max()))
+        let lines = pad_host_names(board.lines(Instant::now(), live::max_live_lines()))
             .into_iter()
             .map(|(host, line)| {
-                let room = output
+                let available_width = output
                     .width
                     .saturating_sub(display_width(&host_prefix(&host)) + 1);
-                host_prefix(&host) + &colour_status_sign(&truncate_to_width(&line, room), &output)
+                host_prefix(&host)
+                    + &colour_status_sign(&truncate_to_width(&line, available_width), &output)
             });
         live::draw(&Vec::from_iter(lines));
     }

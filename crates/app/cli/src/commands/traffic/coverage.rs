@@ -35,7 +35,7 @@ pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
 }
 
 /// Names the hosts whose statistics are missing or incomplete, the largest gaps first.
-pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, figures: StatsKind) -> Vec<String> {
+pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, stats_kind: StatsKind) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = group_hosts_by_note(hosts, |host| {
         Some(format!("no figures: {}", host.missing.as_ref()?))
@@ -47,7 +47,7 @@ pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, figures: StatsKind) -
         ))
     }));
     lines.extend(partial_window_note(summary));
-    lines.extend(group_hosts_by_note(hosts, |host| match figures {
+    lines.extend(group_hosts_by_note(hosts, |host| match stats_kind {
         StatsKind::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
         StatsKind::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
         _ => None,

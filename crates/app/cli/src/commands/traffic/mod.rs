@@ -37,24 +37,24 @@ pub(super) struct FailingTraffic {
 
 impl FailingTraffic {
     /// Fetches the traffic with a short timeout.
-    pub(super) async fn fetch_quickly(agent: &AgentClient) -> Self {
+    pub(super) async fn fetch_with_short_timeout(agent: &AgentClient) -> Self {
         match timeout(
             QUICK_FETCH_TIMEOUT,
             agent.traffic(RECENT_TRAFFIC_WINDOW, None),
         )
         .await
         {
-            Ok(answer) => Self::from_response(answer),
+            Ok(response) => Self::from_response(response),
             Err(_) => {
                 Self::unavailable("not all hosts have answered in time; `sidecar top` waits longer")
             }
         }
     }
 
-    /// Fetches the traffic of the last minute and of the last 10 s. Unlike `fetch_quickly`, it
+    /// Fetches the traffic of the last minute and of the last 10 s. Unlike `fetch_with_short_timeout`, it
     /// waits for the normal timeout, so that failures are shown even if an unresponsive host delays
     /// the response.
-    pub(super) async fn fetch_fully(agent: &AgentClient) -> Self {
+    pub(super) async fn fetch_both_windows(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
             agent.traffic(RECENT_TRAFFIC_WINDOW, None),
             agent.traffic(SHORT_TRAFFIC_WINDOW, None)
@@ -69,22 +69,22 @@ impl FailingTraffic {
     /// catches services whose calls have only just begun to fail, and services that get few calls
     /// but fail them repeatedly.
     fn add_short_window_failures(&mut self, latest: Vec<ServiceTraffic>) {
-        for figures in latest.into_iter().filter(|figures| figures.errors > 0) {
+        for stats in latest.into_iter().filter(|stats| stats.errors > 0) {
             let mut services = self.services.iter_mut();
             if let Some(minute) =
-                services.find(|minute| minute.name == figures.name && !minute.failing)
-                && (figures.failing || (minute.errors > 1 && figures.error_share >= Some(0.5)))
+                services.find(|minute| minute.name == stats.name && !minute.failing)
+                && (stats.failing || (minute.errors > 1 && stats.error_share >= Some(0.5)))
             {
                 *minute = ServiceTraffic {
                     failing: true,
-                    ..figures
+                    ..stats
                 };
             }
         }
     }
 
-    fn from_response(answer: Result<TrafficSummary, Error>) -> Self {
-        match answer {
+    fn from_response(response: Result<TrafficSummary, Error>) -> Self {
+        match response {
             Ok(summary) => Self::from_summary(summary),
             // The agent is an older one, which does not count calls.
             Err(failure) if failure.exit == Exit::No => Self::default(),
@@ -140,13 +140,13 @@ impl FailingTraffic {
     }
 
     /// Describes the calls of a service, if they fail.
-    pub(super) fn describe_service(&self, name: &str) -> Option<String> {
+    pub(super) fn describe_service_failures(&self, name: &str) -> Option<String> {
         let service = self.failing_services().find(|service| service.name == name);
         service.map(describe_failed_calls)
     }
 
     /// Describes the calls of an instance, if they fail.
-    pub(super) fn describe_instance(&self, host: &str, id: &str) -> Option<String> {
+    pub(super) fn describe_instance_failures(&self, host: &str, id: &str) -> Option<String> {
         let mut instances = self
             .failing_services()
             .flat_map(|service| &service.instances);
@@ -156,7 +156,7 @@ impl FailingTraffic {
     }
 
     /// Names the services whose calls fail at a host.
-    pub(super) fn describe_host(&self, host: &str) -> Option<String> {
+    pub(super) fn describe_host_failures(&self, host: &str) -> Option<String> {
         let mut names = Vec::new();
         for service in self.failing_services() {
             let mut instances = service.instances.iter();
@@ -175,9 +175,9 @@ pub(super) fn down_service_names(
     calls: &[ServiceTraffic],
 ) -> Vec<String> {
     let listed = services.iter().filter(|service| service.is_down());
-    let called = calls.iter().filter(|figures| figures.down);
+    let called = calls.iter().filter(|stats| stats.down);
     let names = listed.map(|service| &service.name);
-    let names = BTreeSet::from_iter(names.chain(called.map(|figures| &figures.name)));
+    let names = BTreeSet::from_iter(names.chain(called.map(|stats| &stats.name)));
     names.into_iter().cloned().collect()
 }
 
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn outage_after_a_busy_minute_is_failing_unlike_a_single_error() {
-        let figures = |errors, share| {
+        let stats = |errors, share| {
             vec![ServiceTraffic {
                 errors,
                 error_share: Some(share),
@@ -219,11 +219,11 @@ mod tests {
         };
         for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
             let mut failing = FailingTraffic {
-                services: figures(errors, 0.001),
+                services: stats(errors, 0.001),
                 gap: None,
             };
-            failing.add_short_window_failures(figures(1, latest_share));
-            assert_eq!(failing.describe_service("").is_some(), fails);
+            failing.add_short_window_failures(stats(1, latest_share));
+            assert_eq!(failing.describe_service_failures("").is_some(), fails);
         }
     }
 
@@ -237,9 +237,9 @@ mod tests {
         let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
         let failing = FailingTraffic::from_summary(serde_json::from_str(summary).unwrap());
         assert_eq!(failing.down_services(&services), ["forgotten", "old"]);
-        assert_eq!(failing.describe_service("calm"), None);
+        assert_eq!(failing.describe_service_failures("calm"), None);
         assert_eq!(
-            failing.describe_service("web").unwrap(),
+            failing.describe_service_failures("web").unwrap(),
             "30 % of calls fail"
         );
         assert!(failing.gap.unwrap().contains("of b are missing"));

@@ -20,7 +20,7 @@ use multi_host::{
 };
 use problem::{Error, Exit, Problem};
 
-use super::{options::Target, report};
+use super::{options::HostSelectionFlags, report};
 use crate::terminal::{Output, finding, text::printable_log};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
@@ -32,7 +32,7 @@ pub struct PsOptions {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
-    target: Target,
+    target: HostSelectionFlags,
 }
 
 /// Command line options.
@@ -58,7 +58,7 @@ pub struct LogsOptions {
 #[derive(Debug, Args)]
 pub struct ExecOptions {
     #[command(flatten)]
-    target: Target,
+    target: HostSelectionFlags,
     /// Use this host; default: the first that runs the service.
     #[arg(long)]
     host: Option<String>,
@@ -89,13 +89,13 @@ pub struct ExecOptions {
 /// failed; the command continues without that host, and exits with this error at the end.
 fn connect_to_hosts(
     checkout: &Checkout,
-    target: &Target,
+    target: &HostSelectionFlags,
     services: &[String],
 ) -> Result<(Hosts, Result<(), Error>), Error> {
     let mut hosts = target.connect(checkout, &hosts::session_options(checkout), print_log)?;
     hosts
         .problems
-        .extend(name::conflict_with_shell(checkout).map(Problem::into_warning));
+        .extend(name::shell_project_name_error(checkout).map(Problem::into_warning));
     let completeness = hosts.report_problems(INCOMPLETE_OUTPUT_MESSAGE);
     let mut known = report::services_with_containers(&hosts.facts, &checkout.references.name);
     known.extend(checkout.settings.placed_services());
@@ -211,7 +211,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
     let drops_banner = host.has_banner && !has_terminal;
     let outdated = host.require_v0_7("keeping the login banner out of this output");
-    let opening = SessionOptions {
+    let session_options = SessionOptions {
         docker,
         marks_output: drops_banner && outdated.is_none(),
         ..hosts::session_options(&checkout)
@@ -222,9 +222,9 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let mut ssh = ssh::session_command(
         &host.destination,
         &[if has_terminal { "-t" } else { "-T" }],
-        &opening,
+        &session_options,
     );
-    if opening.marks_output {
+    if session_options.marks_output {
         std::process::exit(ssh::run_without_banner(ssh)?);
     }
     let error = ssh.exec();

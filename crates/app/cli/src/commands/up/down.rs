@@ -14,7 +14,7 @@ use multi_host::{
 use problem::{Error, Exit};
 use sys::text::{format_list, pluralize};
 
-use super::{options::Target, report};
+use super::{options::HostSelectionFlags, report};
 use crate::{
     commands::step_log,
     terminal::{Output, table::Table},
@@ -24,7 +24,7 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    target: Target,
+    target: HostSelectionFlags,
     /// Also delete the project's volumes, and forget which hosts had its data; bind mounts are kept.
     #[arg(short, long)]
     volumes: bool,
@@ -39,14 +39,14 @@ pub struct Options {
 pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.load_checkout()?;
     let project = &checkout.references.name;
-    let opening = SessionOptions {
+    let session_options = SessionOptions {
         writes_files: true,
         is_agent_optional: !options.volumes,
         ..hosts::session_options(&checkout)
     };
     let mut hosts = options
         .target
-        .connect(&checkout, &opening, step_log::print)?;
+        .connect(&checkout, &session_options, step_log::print)?;
     let steps = down::plan(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
         output.table(&report::steps_table(
@@ -90,7 +90,7 @@ fn confirm_volume_deletion(
                 .filter(|mount| mount.source == *volume);
             let users =
                 format_list(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)));
-            table.row([&*host.destination, volume, &users]);
+            table.add_row([&*host.destination, volume, &users]);
             count += 1;
         }
     }

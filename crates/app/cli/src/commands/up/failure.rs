@@ -12,7 +12,7 @@ use problem::{Error, Exit, shell_quote};
 
 /// If the deploy failed because the new version is unhealthy, adds the next command to run to the
 /// error. Other errors already have advice.
-pub(super) fn with_next_step(
+pub(super) fn with_recovery_advice(
     mut error: Error,
     hosts: &[Host],
     rollback: &RollbackAdvice,
@@ -21,11 +21,17 @@ pub(super) fn with_next_step(
     let problem = &mut error.problem;
     if error.exit == Exit::Unhealthy && problem.command.is_empty() {
         let separator = if problem.remedy.is_empty() { "" } else { "; " };
-        let old = rollback.commit.as_deref().or_else(|| old_commit(hosts));
+        let old = rollback
+            .commit
+            .as_deref()
+            .or_else(|| previously_deployed_commit(hosts));
         let mut services = hosts.iter().flat_map(|host| &host.report.services);
         let has_older_jobs = services.any(|service| service.is_job)
-            && old.is_some_and(|old| git::is_behind(checkout, old));
-        problem.remedy += &format!("{separator}{}", next_step(old, rollback, has_older_jobs));
+            && old.is_some_and(|old| git::is_head_behind(checkout, old));
+        problem.remedy += &format!(
+            "{separator}{}",
+            recovery_advice(old, rollback, has_older_jobs)
+        );
         problem.command = rollback
             .command
             .clone()
@@ -36,7 +42,11 @@ pub(super) fn with_next_step(
 
 /// Returns the advice after a failed deploy. `--no-jobs` is suggested only for a rollback: skipping
 /// a new migration would run the new code on the old schema.
-fn next_step(old_commit: Option<&str>, rollback: &RollbackAdvice, has_older_jobs: bool) -> String {
+fn recovery_advice(
+    old_commit: Option<&str>,
+    rollback: &RollbackAdvice,
+    has_older_jobs: bool,
+) -> String {
     let note = downgrade_note(&rollback.stateful);
     let repair = match old_commit {
         Some(old) if has_older_jobs => format!(
@@ -66,7 +76,11 @@ pub(super) fn interrupted_message(hosts: &[Host], rollback: &RollbackAdvice) -> 
         "the deploy was interrupted; to finish it, run `{}`",
         current_command_line()
     );
-    let Some(commit) = rollback.commit.as_deref().or_else(|| old_commit(hosts)) else {
+    let Some(commit) = rollback
+        .commit
+        .as_deref()
+        .or_else(|| previously_deployed_commit(hosts))
+    else {
         return text;
     };
     let text = format!(
@@ -81,7 +95,7 @@ pub(super) fn interrupted_message(hosts: &[Host], rollback: &RollbackAdvice) -> 
 
 /// Returns the Git commit that the outdated containers run, if they all run the same one and it
 /// differs from the commit being deployed.
-fn old_commit(hosts: &[Host]) -> Option<&str> {
+fn previously_deployed_commit(hosts: &[Host]) -> Option<&str> {
     let mut commits = BTreeSet::new();
     for status in hosts.iter().flat_map(|host| &host.statuses) {
         let old = status
@@ -107,7 +121,7 @@ mod tests {
     fn only_a_rollback_is_advised_to_skip_jobs() {
         for is_older in [false, true] {
             assert_eq!(
-                next_step(Some("1a2b3c4"), &RollbackAdvice::default(), is_older)
+                recovery_advice(Some("1a2b3c4"), &RollbackAdvice::default(), is_older)
                     .contains("--no-jobs"),
                 is_older
             );

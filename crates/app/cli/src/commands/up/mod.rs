@@ -30,14 +30,16 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     }
     let checkout = args.target.load_checkout()?;
     let (project, options) = (&checkout.references.name, &args.to_up_options(&checkout));
-    let opening = multi_host::messages::SessionOptions {
+    let session_options = multi_host::messages::SessionOptions {
         writes_files: true,
         needs_root: options.deploy.move_data,
         has_terminal: output.can_redraw(),
         ..hosts::session_options(&checkout)
     };
     let log = step_log::open();
-    let mut hosts = args.target.connect(&checkout, &opening, step_log::print)?;
+    let mut hosts = args
+        .target
+        .connect(&checkout, &session_options, step_log::print)?;
     let mut schedule = up::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         log.close(DeployOutcome::Success);
@@ -78,7 +80,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         if interruption.is_requested() {
             signals::exit_interrupted(&failure::interrupted_message(&hosts.facts, &rollback));
         }
-        return Err(failure::with_next_step(
+        return Err(failure::with_recovery_advice(
             error,
             &hosts.facts,
             &rollback,

@@ -18,7 +18,7 @@ use crate::terminal::finding;
 
 /// The hosts of a project.
 #[derive(Debug, Args)]
-pub(super) struct Target {
+pub(super) struct HostSelectionFlags {
     /// File with the hosts; default: sidecar.yaml in this directory or a parent.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -34,7 +34,7 @@ pub struct Options {
     #[arg(value_name = "SERVICE", conflicts_with_all = ["move_data", "remove_orphans"])]
     pub(super) services: Vec<String>,
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: HostSelectionFlags,
     /// Copy the data of a service that moves to another host; the service stops during the copy.
     #[arg(long)]
     move_data: bool,
@@ -51,7 +51,7 @@ pub struct Options {
     pub(super) release: ReleaseOptions,
 }
 
-impl Target {
+impl HostSelectionFlags {
     fn config_path(&self) -> Option<PathBuf> {
         self.config
             .clone()
@@ -72,16 +72,16 @@ impl Target {
     pub(super) fn connect(
         &self,
         checkout: &Checkout,
-        opening: &SessionOptions,
+        session_options: &SessionOptions,
         line: ssh::LinePrinter,
     ) -> Result<Hosts, Error> {
         let reporter = Reporter {
             line,
             problem: finding::print,
-            is_live: opening.has_terminal,
+            is_live: session_options.has_terminal,
         };
         Hosts::open(checkout, &self.skip, reporter, |hosts| {
-            ssh::open_all(hosts, opening, line)
+            ssh::open_sessions(hosts, session_options, line)
         })
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
 use multi_host::{
-    plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::format_size},
+    plan::{Host, RunStep, UpOptions, inputs::MountInputCopy, moves::format_size},
     run::up::RunPlan,
 };
 use sys::text::pluralize;
@@ -64,7 +64,7 @@ pub(super) fn steps_table(
     let mut table = Table::new(["STEP", "HOST", "ACTION"]);
     for (number, group) in (1..).zip(groups.filter(|group| !group.is_empty())) {
         for (host, action) in &group {
-            table.row([&*number.to_string(), &hosts[*host].destination, action]);
+            table.add_row([&*number.to_string(), &hosts[*host].destination, action]);
         }
     }
     table
@@ -73,7 +73,7 @@ pub(super) fn steps_table(
 fn describe_actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
         RunStep::Release(stages) => stages,
-        RunStep::Copy(InputCopy { from, to, transfer }) => {
+        RunStep::Copy(MountInputCopy { from, to, transfer }) => {
             let (name, host) = (&transfer.source.source, &hosts[*to].destination);
             return vec![(
                 *from,
@@ -165,7 +165,7 @@ pub(super) fn revisions_table(hosts: &[Host], project: &str) -> Table {
     table
 }
 
-fn revision(host: &Host, container: &str) -> Option<String> {
+fn container_revision(host: &Host, container: &str) -> Option<String> {
     let mut all = host.statuses.iter().flat_map(|status| &status.containers);
     Some(
         all.find(|other| other.name == container)?
@@ -176,7 +176,7 @@ fn revision(host: &Host, container: &str) -> Option<String> {
 fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&str]) -> Table {
     let mut table = Table::new(columns.iter().copied());
     let mut add =
-        |cells: [&str; CONTAINER_TABLE_HEADINGS.len()]| table.row(&cells[..columns.len()]);
+        |cells: [&str; CONTAINER_TABLE_HEADINGS.len()]| table.add_row(&cells[..columns.len()]);
     let mut all = services_with_containers(hosts, project);
     all.extend(
         hosts
@@ -210,7 +210,7 @@ fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&
                     &status,
                     &container.image,
                     &container.ports,
-                    &revision(host, &container.name).unwrap_or_default(),
+                    &container_revision(host, &container.name).unwrap_or_default(),
                 ]);
             }
         }

@@ -241,7 +241,7 @@ proptest! {
             let view = state.snapshot();
             prop_assert_eq!(&*view.digest, &expected_digest(state));
             for older in &views {
-                let differences = [view.changes_since(older), view.all_differences(older)];
+                let differences = [view.changes_since(older), view.diff_by_full_scan(older)];
                 let [few, all] = differences.map(|list| format!("{list:?}"));
                 prop_assert_eq!(few, all);
             }
@@ -277,12 +277,12 @@ proptest! {
                 let presence = state.host_membership(&host.name);
                 for (id, entry) in &host.entries {
                     prop_assert_eq!(&**id, &*entry.record.id);
-                    if entry.lifetime(presence).is_some() {
+                    if entry.time_to_deadline(presence).is_some() {
                         deadlines.push((host.name.clone(), id.clone()));
                     }
                 }
             }
-            prop_assert_eq!(state.deadlines.records(), deadlines);
+            prop_assert_eq!(state.deadlines.records_with_deadline(), deadlines);
             prop_assert!(state.deadlines.is_consistent());
             prop_assert!(state.deadlines.down_hosts().all(|name| !view.members.contains_key(name)));
         }

@@ -10,7 +10,7 @@ pub const FIRST_REGISTER: u32 = 8;
 /// Packet properties that the `meta` expression can load.
 pub const META_FAMILY: u32 = 15;
 pub const META_PROTOCOL: u32 = 16;
-pub const META_INPUT_KIND: u32 = 26;
+pub const META_INPUT_INTERFACE_KIND: u32 = 26;
 
 /// The packet headers to which a `payload` expression's offset can be relative.
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;

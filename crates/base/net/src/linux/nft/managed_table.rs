@@ -6,17 +6,17 @@ use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 use super::{
     batch::{Batch, kind},
     socket::{NftConnection, NftError},
-    table::{RuleIdentities, Ruleset, SetElements, read_elements, read_rules},
+    table::{RuleIdentities, SetElements, TableSpec, read_elements, read_rules},
 };
 
 /// An nf_tables table that is kept in a desired state.
 #[derive(Debug)]
 pub struct ManagedTable {
-    ruleset: Ruleset,
+    ruleset: TableSpec,
     /// Name of the set or map.
     set: &'static str,
     /// Writes the chains, the set and the rules of a new table.
-    fill: fn(&Ruleset, &mut Batch),
+    fill: fn(&TableSpec, &mut Batch),
     nft: Option<NftConnection>,
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
@@ -27,7 +27,7 @@ pub struct ManagedTable {
 }
 
 impl ManagedTable {
-    pub fn new(ruleset: Ruleset, set: &'static str, fill: fn(&Ruleset, &mut Batch)) -> Self {
+    pub fn new(ruleset: TableSpec, set: &'static str, fill: fn(&TableSpec, &mut Batch)) -> Self {
         Self {
             ruleset,
             set,
@@ -52,7 +52,7 @@ impl ManagedTable {
         {
             return Ok(());
         }
-        self.build()
+        self.rebuild_table()
     }
 
     /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
@@ -60,7 +60,7 @@ impl ManagedTable {
         if self.is_unchanged()? {
             return Ok(false);
         }
-        self.build()?;
+        self.rebuild_table()?;
         Ok(true)
     }
 
@@ -107,7 +107,7 @@ impl ManagedTable {
         }
     }
 
-    fn build(&mut self) -> Result<(), NftError> {
+    fn rebuild_table(&mut self) -> Result<(), NftError> {
         self.generation = None;
         let (ruleset, wanted) = (self.ruleset.clone(), self.elements.clone());
         let generation = self.nft_connection()?.generation()?;

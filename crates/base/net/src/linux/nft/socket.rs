@@ -12,11 +12,11 @@ use crate::linux::netlink::{
 
 /// Requested size of the send buffer, large enough for a batch with set elements for all 65,535
 /// ports. Setting it needs privileges in the initial user namespace. Without them, batches are
-/// limited to [`BATCH_BYTES_MIN`].
+/// limited to [`UNPRIVILEGED_BATCH_BYTES_MAX`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// The batch size limit if the send buffer cannot be enlarged. The default buffer has 212,992
 /// bytes, some of which the kernel uses for its own data.
-const BATCH_BYTES_MIN: usize = 64 * 1024;
+const UNPRIVILEGED_BATCH_BYTES_MAX: usize = 64 * 1024;
 /// Size of the receive buffer, in bytes. Large enough for any single datagram of a netlink dump.
 const RECEIVE_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
@@ -75,7 +75,7 @@ impl NftConnection {
             rustix::net::sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES);
         let batch_bytes_max = match forced {
             Ok(()) => SEND_BUFFER_BYTES / 4,
-            Err(_) => BATCH_BYTES_MIN,
+            Err(_) => UNPRIVILEGED_BATCH_BYTES_MAX,
         };
         Ok(Self {
             socket,
@@ -103,7 +103,7 @@ impl NftConnection {
         let (bytes, first, last) = batch.finish();
         self.sequence = last.wrapping_add(2);
         self.send(&bytes)?;
-        let mut refusal = None;
+        let mut first_error = None;
         loop {
             self.receive()?;
             for message in Messages(&self.buffer) {
@@ -113,10 +113,10 @@ impl NftConnection {
                     continue;
                 }
                 if let Some(error) = kernel_error(&message) {
-                    refusal.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
                 if message.sequence == last || message.sequence == first {
-                    return refusal.map_or(Ok(()), Err);
+                    return first_error.map_or(Ok(()), Err);
                 }
             }
         }

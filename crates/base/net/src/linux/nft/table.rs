@@ -44,12 +44,12 @@ pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
 /// The name of one of the agent's tables, and the bind address that its rules match.
 #[derive(Debug, Clone)]
-pub struct Ruleset {
+pub struct TableSpec {
     pub table: String,
     pub bind: IpAddr,
 }
 
-impl Ruleset {
+impl TableSpec {
     pub fn family(&self) -> u8 {
         if self.bind.is_ipv4() {
             AF_INET
@@ -203,10 +203,10 @@ pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 
 /// Reads the rules of a table.
 pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleIdentities, NftError> {
-    let question = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
+    let write_query = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
     nft.dump(
         kind::NFT_MSG_GETRULE,
-        question,
+        write_query,
         |rules: &mut RuleIdentities, rule| {
             rules.push([2, 3, 7].map(|number| rule.get_bytes(number).map(<[u8]>::to_vec)));
         },
@@ -219,13 +219,13 @@ pub fn read_elements(
     table: &str,
     set: &str,
 ) -> Result<SetElements, NftError> {
-    let question = |attributes: &mut AttributeWriter<'_>| {
+    let write_query = |attributes: &mut AttributeWriter<'_>| {
         attributes.put_string(1, table);
         attributes.put_string(2, set);
     };
     nft.dump(
         kind::NFT_MSG_GETSETELEM,
-        question,
+        write_query,
         |all: &mut SetElements, list| {
             for (_, element) in list.get_nested(3).into_iter().flatten() {
                 let element = AttributeReader::new(element);

@@ -58,7 +58,7 @@ fn db() -> Service {
 }
 
 fn draining(mut service: Service) -> Service {
-    (service.status, service.updated) = (Status::Draining, service.updated.next());
+    (service.status, service.updated) = (Status::Draining, service.updated.next_nanosecond());
     service
 }
 
@@ -346,9 +346,9 @@ fn resolved_host_names_replace_addresses() {
     let mut composer = composed(&[web(1)]);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
-    assert!(composer.set_hosts(Arc::new(hosts)));
+    assert!(composer.set_host_addresses(Arc::new(hosts)));
     assert_eq!(endpoints(&composer, "web:80")[0].0, "10.9.9.9:80");
-    assert!(composer.set_hosts(Arc::default()));
+    assert!(composer.set_host_addresses(Arc::default()));
     assert_eq!(endpoints(&composer, "web:80")[0].0, "10.0.0.1:80");
 }
 
@@ -364,7 +364,7 @@ fn host_names_of_the_reserve_are_resolved() {
     composer.update_routes(&Arc::new(routes), &snapshot);
     assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
-    assert!(composer.set_hosts(Arc::new(hosts)));
+    assert!(composer.set_host_addresses(Arc::new(hosts)));
 }
 
 #[test]
@@ -479,19 +479,19 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     for (bind, placement, expected) in [
         (
             BIND,
-            PortPlacement::builtin(routes::Intake::Redirected),
+            PortPlacement::builtin(routes::InterceptionMode::Redirected),
             Some("192.168.168.168:80"),
         ),
         (
             [0, 0, 0, 0].into(),
-            PortPlacement::builtin(routes::Intake::Direct),
+            PortPlacement::builtin(routes::InterceptionMode::Direct),
             Some("127.0.0.1:80"),
         ),
         // The port number belongs to a container.
         (BIND, PortPlacement::Unserved, None),
     ] {
         let services = [web(1), draining(web(2)), db()];
-        let mut composer = ResourceBuilder::new(bind).with_fallback(true);
+        let mut composer = ResourceBuilder::new(bind).with_builtin_fallback(true);
         composer.start_encoding();
         follow(&mut composer, &services);
         let cluster = |composer: &ResourceBuilder| {

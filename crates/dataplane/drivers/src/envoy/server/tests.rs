@@ -251,7 +251,7 @@ async fn streams_are_limited_to_256() {
     let mut clients = Vec::new();
     while clients.len() < STREAMS_MAX {
         let channel = server.channel().await;
-        for _ in 0..CONNECTION_STREAMS_MAX {
+        for _ in 0..STREAMS_PER_CONNECTION_MAX {
             clients.push(Client::open(channel.clone(), "").await.unwrap());
         }
     }

@@ -223,7 +223,7 @@ fn empty_response_is_sent_once_routing_begins() {
             [(ResourceType::Cluster, 0), (ResourceType::Listener, 0)]
         );
         client.settle();
-        assert!(client.subscription.is_settled());
+        assert!(client.subscription.has_nothing_outstanding());
         assert_eq!(client.subscription.poll(client.now), None);
     }
 }
@@ -276,7 +276,7 @@ fn sotw_response_on_a_new_stream_removes_nothing() {
         client.resubscribe(kind);
     }
     client.settle_with(|client| assert_eq!(client.names(ResourceType::Listener), ["a:1"]));
-    assert!(client.subscription.is_settled());
+    assert!(client.subscription.has_nothing_outstanding());
 }
 
 #[test]
@@ -412,7 +412,7 @@ fn resent_cluster_gets_its_endpoints_again() {
             [(ResourceType::Cluster, 1), (ResourceType::Endpoints, 1)]
         );
         client.settle();
-        assert!(client.subscription.is_settled());
+        assert!(client.subscription.has_nothing_outstanding());
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// If a NACK's error message names at most this many resources, each of them is retried in a
 /// response of its own. If it names more, they are retried together.
-const SINGLE_RETRIES_MAX: usize = 16;
+const INDIVIDUAL_RETRIES_MAX: usize = 16;
 
 /// A resource name with its new content, or `None` if the resource is removed.
 pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
@@ -103,18 +103,20 @@ impl ResourceTypeState {
 
     /// Whether the client has the resource, or may have it after reading all sent responses.
     pub(super) fn client_may_have(&self, name: &str) -> bool {
-        self.client_has(name) || self.uncertain.contains(name) || self.is_pending(name, true)
+        self.client_has(name)
+            || self.uncertain.contains(name)
+            || self.has_unacked_change(name, true)
     }
 
     /// Whether the client has the resource and will keep it, because no outstanding response
     /// removes it.
     pub(super) fn client_surely_has(&self, name: &str) -> bool {
-        self.client_has(name) && !self.is_pending(name, false)
+        self.client_has(name) && !self.has_unacked_change(name, false)
     }
 
-    fn is_pending(&self, name: &str, is_there: bool) -> bool {
+    fn has_unacked_change(&self, name: &str, is_upsert: bool) -> bool {
         let mut changes = self.pending.iter().flat_map(|(_, changes)| changes);
-        changes.any(|(changed, resource)| &**changed == name && resource.is_some() == is_there)
+        changes.any(|(changed, resource)| &**changed == name && resource.is_some() == is_upsert)
     }
 
     /// Whether the client rejects this version of the resource, and no retry is due.
@@ -133,7 +135,7 @@ impl ResourceTypeState {
 
     /// Whether the resource has been held back for its dependencies for at least
     /// `DEPENDENCY_WAIT_MAX`.
-    pub(super) fn is_overdue(&self, name: &str, now: Instant) -> bool {
+    pub(super) fn has_waited_too_long(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
         since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_WAIT_MAX)
     }
@@ -169,8 +171,8 @@ impl ResourceTypeState {
             self.first_version.clone_from(&request.version);
         }
         let is_all_new = match protocol {
-            Protocol::Sotw => self.replace_names(request.names, is_first),
-            Protocol::Delta => self.change_names(request, is_first),
+            Protocol::Sotw => self.apply_sotw_subscription(request.names, is_first),
+            Protocol::Delta => self.apply_delta_subscription(request, is_first),
         };
         if is_all_new && let Some(resources) = resources {
             self.mark_all_dirty(resources);
@@ -183,7 +185,7 @@ impl ResourceTypeState {
 
     /// Applies a state-of-the-world subscription, which replaces the names. Returns whether all
     /// names must be rechecked.
-    fn replace_names(&mut self, names: Vec<String>, is_first: bool) -> bool {
+    fn apply_sotw_subscription(&mut self, names: Vec<String>, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         self.had_names |= !names.is_empty();
         self.wildcard = !self.had_names || names.iter().any(|name| name == "*");
@@ -202,13 +204,13 @@ impl ResourceTypeState {
             self.client.remove(&name);
             self.dirty.insert(name);
         }
-        self.forget_unwanted();
+        self.forget_unsubscribed();
         is_first || self.wildcard != was_wildcard
     }
 
     /// Applies a delta subscription, which adds and removes names. Returns whether all names must
     /// be rechecked.
-    fn change_names(&mut self, request: Request, is_first: bool) -> bool {
+    fn apply_delta_subscription(&mut self, request: Request, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         if is_first && request.names.is_empty() {
             self.wildcard = true;
@@ -237,14 +239,14 @@ impl ResourceTypeState {
             self.dirty.insert(name);
         }
         if !is_first {
-            self.forget_unwanted();
+            self.forget_unsubscribed();
         }
         self.wildcard != was_wildcard
     }
 
     /// Drops the state of resources that the client has unsubscribed from. They need no removal
     /// message, because the client deletes them by itself.
-    fn forget_unwanted(&mut self) {
+    fn forget_unsubscribed(&mut self) {
         if self.wildcard {
             return;
         }
@@ -328,16 +330,16 @@ impl ResourceTypeState {
         }
         let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
         self.uncertain.extend(names.iter().cloned());
-        self.retry_in_parts(&names, message);
+        self.queue_retry_batches(&names, message);
     }
 
-    fn retry_in_parts(&mut self, names: &[Arc<str>], message: &str) {
+    fn queue_retry_batches(&mut self, names: &[Arc<str>], message: &str) {
         let (named, rest): (Vec<_>, Vec<_>) = names
             .iter()
             .cloned()
             .partition(|name| mentions_resource(message, name));
         if !named.is_empty() && !rest.is_empty() {
-            if named.len() <= SINGLE_RETRIES_MAX {
+            if named.len() <= INDIVIDUAL_RETRIES_MAX {
                 let singly = named.into_iter().map(|name| BTreeSet::from([name]));
                 singly.for_each(|name| self.retry_batches.push_front(name));
             } else {
@@ -356,7 +358,7 @@ impl ResourceTypeState {
     }
 
     /// Schedules rejected resources to be resent once their backoff has expired.
-    pub(super) fn retry_rejected(&mut self, now: Instant) {
+    pub(super) fn schedule_due_retries(&mut self, now: Instant) {
         for (name, refused) in &mut self.rejected {
             if refused.retry_at <= now {
                 refused.is_retrying = true;

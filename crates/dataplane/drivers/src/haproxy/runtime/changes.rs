@@ -16,7 +16,7 @@ const PLANNING_ROUNDS_MAX: usize = 4;
 /// read.
 const PER_POOL_QUERIES_MAX: usize = 8;
 /// Maximum number of server deletions that one reconciliation attempts.
-const DELETIONS_PER_CHECK_MAX: usize = 500;
+const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
 /// the ServicePorts without a pool.
@@ -27,7 +27,7 @@ pub(super) async fn apply_plan(
     wanted: &DesiredBackends,
     scope: ReconcileScope,
 ) -> Result<Vec<u16>, HaproxyError> {
-    let mut refusal = None;
+    let mut rejection = None;
     let mut touched = BTreeSet::new();
     for _ in 0..PLANNING_ROUNDS_MAX {
         if plan.changes.is_empty() {
@@ -41,19 +41,20 @@ pub(super) async fn apply_plan(
         for command in &plan.changes {
             let response = session.send(&command.to_string()).await?;
             if let CommandOutcome::Rejected(reason) = state::parse_outcome(command, &response) {
-                refusal = Some(format!("\"{command}\": {reason:?}"));
+                rejection = Some(format!("\"{command}\": {reason:?}"));
             }
             touched.extend(command.pool());
         }
-        if touched.len() > PER_POOL_QUERIES_MAX || refusal.is_some() {
+        if touched.len() > PER_POOL_QUERIES_MAX || rejection.is_some() {
             *observed = state::read(session).await?;
         } else {
             state::reread_pools(session, observed, &touched).await?;
         }
         plan = plan::plan_commands(observed, wanted);
     }
-    let refusal = refusal.unwrap_or_else(|| "all changes, although it reported success".to_owned());
-    Err(HaproxyError::CommandRejected(refusal))
+    let rejection =
+        rejection.unwrap_or_else(|| "all changes, although it reported success".to_owned());
+    Err(HaproxyError::CommandRejected(rejection))
 }
 
 /// Deletes disabled servers once their last connection has closed. If the server's host has stopped
@@ -61,10 +62,10 @@ pub(super) async fn apply_plan(
 async fn delete_idle_servers(
     session: &mut AdminSession,
     observed: &mut ObservedState,
-    cleaning: &[RuntimeCommand],
+    deletions: &[RuntimeCommand],
 ) -> Result<(), HaproxyError> {
     let lost = std::sync::LazyLock::new(unresponsive_peers);
-    for command in cleaning.iter().take(DELETIONS_PER_CHECK_MAX) {
+    for command in deletions.iter().take(SERVER_DELETIONS_PER_PASS_MAX) {
         let response = session.send(&command.to_string()).await?;
         match (state::parse_outcome(command, &response), command) {
             (CommandOutcome::Rejected(reason), _) => {

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::{
     changes,
-    layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, STATISTICS_PORT},
+    layout::{HAPROXY_DESCRIPTION_PREFIX, LayoutSettings, STATISTICS_PORT, StartupLayout},
     master::READY_POLL_INTERVAL,
     plan::{self, DesiredBackends, ObservedState, Pool},
     published::{OpenPorts, ports_needed_by_containers},
@@ -42,7 +42,7 @@ use sys::lock;
 /// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
 const SOCKET_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
-const WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
+const OLD_WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
@@ -54,7 +54,7 @@ const START_BACKOFF_MAX: Duration = Duration::from_secs(8);
 const RECONCILE_PASSES_MAX: usize = 4;
 
 /// Outcome of one reconciliation pass. `Continue` requests another pass, after a start or reload.
-type PassResult = Result<ControlFlow<()>, HaproxyError>;
+type ReconcilePassResult = Result<ControlFlow<()>, HaproxyError>;
 
 /// Controls HAProxy in runtime mode, in which changes are sent to its admin socket.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub(in crate::haproxy) struct RuntimeMode {
     observed: Option<(u32, ObservedState)>,
     /// Static settings (ports and backend pools) of the most recent HAProxy; `None` until this
     /// agent has seen one.
-    layout: Option<Layout>,
+    layout: Option<StartupLayout>,
     pub(in crate::haproxy) ports: OpenPorts,
     /// PID of the HAProxy worker that the latest reload replaced, and the time of that reload.
     replaced: Option<(u32, Instant)>,
@@ -141,7 +141,7 @@ impl RuntimeMode {
         &mut self,
         haproxy: &mut HaproxyContext,
         scope: ReconcileScope,
-    ) -> PassResult {
+    ) -> ReconcilePassResult {
         let settled = self.observed.take();
         let Some((mut session, worker)) = self.connect(&haproxy.process).await? else {
             return self.start(haproxy).await;
@@ -160,8 +160,9 @@ impl RuntimeMode {
                         pid = worker.pid,
                         "HAProxy runs with other settings, replacing it"
                     );
-                    let old =
-                        other.unwrap_or_else(|| Layout::with_all_configured_ports(&self.settings));
+                    let old = other.unwrap_or_else(|| {
+                        StartupLayout::with_all_configured_ports(&self.settings)
+                    });
                     let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
@@ -181,7 +182,7 @@ impl RuntimeMode {
             haproxy.status.repairs += differences as u64;
             warn!(differences, %first, "another program changed HAProxy's state, restoring it");
         }
-        let unplaced =
+        let ports_without_pool =
             changes::apply_plan(&mut session, plan, &mut observed, &self.desired, scope).await?;
         self.observed = Some((worker.pid, observed));
         let saved = match scope {
@@ -189,7 +190,7 @@ impl RuntimeMode {
             ReconcileScope::Change => Ok(()),
         };
         let next = self
-            .reload_if_needed(haproxy, &layout, &worker, unplaced)
+            .reload_if_needed(haproxy, &layout, &worker, ports_without_pool)
             .await?;
         match saved {
             Err(error) if next.is_break() => Err(HaproxyError::StartFilesOutdated(Box::new(error))),
@@ -219,7 +220,7 @@ impl RuntimeMode {
             // For a moment after a reload, both the old and the new worker accept connections on
             // the admin socket. Reconnect if the old one has answered.
             let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
-            if replaced.is_none_or(|(_, time)| time.elapsed() >= WORKER_OVERLAP_MAX) {
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
@@ -232,9 +233,9 @@ impl RuntimeMode {
         &self,
         process: &HaproxyProcess,
         worker: &WorkerIdentity,
-    ) -> Result<Option<Layout>, HaproxyError> {
+    ) -> Result<Option<StartupLayout>, HaproxyError> {
         let (config, description) = (&process.config, &worker.description);
-        if !description.starts_with(DESCRIPTION_PREFIX) {
+        if !description.starts_with(HAPROXY_DESCRIPTION_PREFIX) {
             let socket = config.admin_socket().display().to_string();
             return Err(HaproxyError::Unmanaged(socket, description.clone()));
         }
@@ -247,10 +248,10 @@ impl RuntimeMode {
     async fn reload_if_needed(
         &mut self,
         haproxy: &mut HaproxyContext,
-        layout: &Layout,
+        layout: &StartupLayout,
         worker: &WorkerIdentity,
-        unplaced: Vec<u16>,
-    ) -> PassResult {
+        ports_without_pool: Vec<u16>,
+    ) -> ReconcilePassResult {
         let wanted = self.desired.keys().copied();
         let missing: Vec<u16> = wanted.filter(|port| !layout.listens_on(*port)).collect();
         let has_closed = !lock(&self.ports.closed).is_empty();
@@ -262,7 +263,7 @@ impl RuntimeMode {
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
             && self.reloads.pending_deadline().is_none();
-        if missing.is_empty() && unplaced.is_empty() && !occupies && !switches_log {
+        if missing.is_empty() && ports_without_pool.is_empty() && !occupies && !switches_log {
             return Ok(ControlFlow::Break(()));
         }
         let next = self.compute_layout(haproxy, Some(layout)).await?;
@@ -272,20 +273,20 @@ impl RuntimeMode {
         match self.observed.take_if(|_| helps) {
             Some(observed) => {
                 let reloaded = self.reload(haproxy, layout, next, observed).await?;
-                info!(ports = ?missing, pools = unplaced.len(), leaves_ports = occupies, switches_log,
+                info!(ports = ?missing, pools = ports_without_pool.len(), leaves_ports = occupies, switches_log,
                     "reloaded HAProxy and handed over its ports");
                 Ok(reloaded)
             }
-            None if unplaced.is_empty() => Err(HaproxyError::PortsUnavailable(missing)),
-            None => Err(HaproxyError::PoolsExhausted(unplaced)),
+            None if ports_without_pool.is_empty() => Err(HaproxyError::PortsUnavailable(missing)),
+            None => Err(HaproxyError::PoolsExhausted(ports_without_pool)),
         }
     }
 
     async fn compute_layout(
         &self,
         haproxy: &HaproxyContext,
-        old: Option<&Layout>,
-    ) -> Result<Layout, HaproxyError> {
+        old: Option<&StartupLayout>,
+    ) -> Result<StartupLayout, HaproxyError> {
         let (settings, old, reserved) =
             (self.settings.clone(), old.cloned(), self.reserved.clone());
         let needed: BTreeSet<u16> = self.desired.keys().copied().collect();
@@ -294,8 +295,9 @@ impl RuntimeMode {
             *needs.entry(backend.kind).or_default() += 1;
         }
         let limits = ProcessLimits::for_master(haproxy.process.master_pid());
-        let decide =
-            move || Layout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits);
+        let decide = move || {
+            StartupLayout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits)
+        };
         let decided = sys::task::spawn_blocking(decide).await;
         let mut layout =
             decided.map_err(|error| HaproxyError::NotResponding(error.to_string()))??;
@@ -308,10 +310,10 @@ impl RuntimeMode {
     async fn reload(
         &mut self,
         haproxy: &mut HaproxyContext,
-        old: &Layout,
-        layout: Layout,
+        old: &StartupLayout,
+        layout: StartupLayout,
         (worker, observed): (u32, ObservedState),
-    ) -> PassResult {
+    ) -> ReconcilePassResult {
         if let Some(due) = self.reloads.pending_deadline() {
             return Err(HaproxyError::Deferred(due));
         }
@@ -321,20 +323,20 @@ impl RuntimeMode {
             process.replace_worker(worker, &layout).await
         };
         if let Err(error) = reloaded.await {
-            self.reloads.next_deadline();
+            self.reloads.start_next_delay();
             // Restore the files that are known to work, for the next start.
             self.write_start_files(process, old, &observed)?;
             return Err(error);
         }
         self.reloads.reset();
-        self.reloads.next_deadline();
+        self.reloads.start_next_delay();
         self.replaced = Some((worker, Instant::now()));
         haproxy.status.count_reload(false);
         Ok(self.on_started(layout))
     }
 
     /// Starts HAProxy with all wanted services.
-    async fn start(&mut self, haproxy: &mut HaproxyContext) -> PassResult {
+    async fn start(&mut self, haproxy: &mut HaproxyContext) -> ReconcilePassResult {
         let process = &haproxy.process;
         let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
@@ -345,7 +347,7 @@ impl RuntimeMode {
                 return Err(HaproxyError::Deferred(due));
             }
             Some(_) => return Err(HaproxyError::RestartBackoff),
-            None => self.starts.next_deadline(),
+            None => self.starts.start_next_delay(),
         };
         let last = start_files::read_layout(&process.config.dir);
         // A HAProxy that still runs will be replaced, so its ports do not count as taken by another
@@ -362,7 +364,7 @@ impl RuntimeMode {
         Ok(self.on_started(layout))
     }
 
-    fn on_started(&mut self, layout: Layout) -> ControlFlow<()> {
+    fn on_started(&mut self, layout: StartupLayout) -> ControlFlow<()> {
         lock(&self.ports.closed).clear();
         if !layout.has_statistics {
             warn!(
@@ -375,7 +377,7 @@ impl RuntimeMode {
         ControlFlow::Continue(())
     }
 
-    fn set_layout(&mut self, layout: Layout) {
+    fn set_layout(&mut self, layout: StartupLayout) {
         lock(&self.ports.open).clone_from(&layout.open);
         self.layout = Some(layout);
         self.is_stale = true;
@@ -386,11 +388,11 @@ impl RuntimeMode {
     fn write_start_files(
         &self,
         process: &HaproxyProcess,
-        layout: &Layout,
+        layout: &StartupLayout,
         observed: &ObservedState,
     ) -> Result<(), HaproxyError> {
         let pools = Pool::all(layout.http, layout.tcp);
-        let state = plan::expected_state(observed, &self.desired, pools);
+        let state = plan::state_after_plan(observed, &self.desired, pools);
         start_files::write(&process.config.dir, layout, &state)
     }
 
@@ -431,7 +433,7 @@ mod tests {
     async fn outdated_running_haproxy_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let script = "#!/bin/sh\necho 'HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04'\n";
-        let binary = test_script::haproxy(dir.path(), script);
+        let binary = test_script::write_fake_haproxy(dir.path(), script);
         let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
         let admin = UnixListener::bind(config.admin_socket()).unwrap();
         let serving = async {

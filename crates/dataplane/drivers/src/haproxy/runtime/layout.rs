@@ -32,7 +32,7 @@ pub(super) const STATISTICS_PORT: u16 = 3212;
 /// configuration of a HAProxy that is already running.
 const CONFIG_FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
-const CONNECTIONS_MAX: u64 = 16_384;
+const PREFERRED_MAXCONN: u64 = 16_384;
 
 /// Settings from which a layout is computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl LayoutSettings {
 
 /// Static settings of a HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Layout {
+pub(super) struct StartupLayout {
     /// The settings from which this layout was computed.
     pub(super) asked: LayoutSettings,
     /// Ports with a listener.
@@ -82,7 +82,7 @@ pub(super) struct Layout {
     pub(super) is_silent: bool,
 }
 
-impl Layout {
+impl StartupLayout {
     /// Computes the layout for these settings. It opens every available port of `needed`, then as
     /// many of the configured ports as the descriptors allow. `old` is the layout of the HAProxy to
     /// be replaced; its ports do not count as taken by another program. Every other port is probed,
@@ -143,7 +143,7 @@ impl Layout {
         let ConnectionCapacity {
             connections,
             threads,
-        } = limits.capacity(open.len() as u64, CONNECTIONS_MAX);
+        } = limits.capacity(open.len() as u64, PREFERRED_MAXCONN);
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
@@ -165,7 +165,7 @@ impl Layout {
             http: settings.http,
             tcp: settings.tcp,
             has_statistics: true,
-            connections: CONNECTIONS_MAX,
+            connections: PREFERRED_MAXCONN,
             threads: None,
             is_silent: false,
             asked: settings.clone(),
@@ -185,12 +185,15 @@ impl Layout {
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();
-        format!("{DESCRIPTION_PREFIX}{:016x}", sys::fnv1a(text.bytes()))
+        format!(
+            "{HAPROXY_DESCRIPTION_PREFIX}{:016x}",
+            sys::fnv1a(text.bytes())
+        )
     }
 }
 
 /// Prefix of the description of every HAProxy that an agent started.
-pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
+pub(super) const HAPROXY_DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 
 /// Checks whether a listener can bind this address now.
 ///
@@ -241,11 +244,11 @@ pub(super) mod tests {
     /// Decides for the ports 24,000 to 24,009 and 24,020 of `bind`, of which 24,007 is reserved.
     fn decide(
         bind: [u8; 4],
-        old: Option<&Layout>,
+        old: Option<&StartupLayout>,
         needed: &[u16],
         tcp: usize,
         descriptors: u64,
-    ) -> Result<Layout, HaproxyError> {
+    ) -> Result<StartupLayout, HaproxyError> {
         let mut settings = settings(&[24_000..=24_009, 24_020..=24_020]);
         settings.bind = bind.into();
         let (needed, needs) = (
@@ -256,7 +259,7 @@ pub(super) mod tests {
             descriptors,
             processors: 2,
         };
-        Layout::compute(settings, old, &needed, &[24_007].into(), &needs, limits)
+        StartupLayout::compute(settings, old, &needed, &[24_007].into(), &needs, limits)
     }
 
     /// An address where all ports are free.

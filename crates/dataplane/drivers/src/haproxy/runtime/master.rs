@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::{Pid, test_kill_process};
 use tokio::time::{Instant, sleep};
 
-use super::{layout::Layout, state};
+use super::{layout::StartupLayout, state};
 use crate::haproxy::{
     error::HaproxyError,
     process::HaproxyProcess,
@@ -32,7 +32,7 @@ impl HaproxyProcess {
 
     /// Starts HAProxy's master process from the current startup files, and waits until its worker
     /// reports `layout`.
-    pub(super) async fn start_master(&self, layout: &Layout) -> Result<(), HaproxyError> {
+    pub(super) async fn start_master(&self, layout: &StartupLayout) -> Result<(), HaproxyError> {
         self.check_version().await?;
         let socket = format!("unix@{MASTER_SOCKET},mode,600");
         self.start(&["-W", "-S", &socket]).await?;
@@ -45,7 +45,7 @@ impl HaproxyProcess {
     pub(super) async fn replace_worker(
         &self,
         old: u32,
-        layout: &Layout,
+        layout: &StartupLayout,
     ) -> Result<(), HaproxyError> {
         // Look up the master's PID before the reload. During the reload the master re-executes
         // itself, and briefly has neither a pid file nor a command line.
@@ -101,7 +101,7 @@ impl HaproxyProcess {
     /// (the previous worker's PID) are given only for a reload.
     async fn wait_for_worker(
         &self,
-        layout: &Layout,
+        layout: &StartupLayout,
         master: Option<Pid>,
         old: Option<u32>,
     ) -> Result<(), HaproxyError> {
@@ -110,7 +110,7 @@ impl HaproxyProcess {
         loop {
             let worker =
                 async { state::read_identity(&mut AdminSession::open(&socket).await?).await };
-            let obstacle = match worker.await {
+            let last_error = match worker.await {
                 Ok(worker) if worker.description == description && Some(worker.pid) != old => {
                     return Ok(());
                 }
@@ -120,7 +120,7 @@ impl HaproxyProcess {
             match master {
                 _ if begun.elapsed() <= STARTUP_GRACE => sleep(READY_POLL_INTERVAL).await,
                 _ if begun.elapsed() > START_TIMEOUT => {
-                    return Err(HaproxyError::NotResponding(obstacle));
+                    return Err(HaproxyError::NotResponding(last_error));
                 }
                 None if self.is_running() == Some(false) => {
                     return Err(HaproxyError::RestartBackoff);
@@ -149,7 +149,7 @@ mod tests {
     /// A process with a script in place of HAProxy, and its directory.
     fn process(script: &str) -> (HaproxyProcess, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        let binary = test_script::haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
+        let binary = test_script::write_fake_haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
         let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
         (HaproxyProcess::new(config), dir)
     }

@@ -23,7 +23,7 @@ use routes::{Endpoint, Route, Routes};
 pub(super) const PORT_MAP_PATH: &str = "current/ports.map";
 /// Maximum length of a server name, in bytes, not counting the numeric suffix that is added to
 /// duplicate names.
-const NAME_BYTES_MAX: usize = 120;
+const SERVER_NAME_BYTES_MAX: usize = 120;
 
 /// Traffic mode of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -166,7 +166,7 @@ fn desired_server(endpoint: &Endpoint) -> DesiredServer {
 /// result.
 fn server_name(text: &str) -> String {
     let mut name = sanitize_name(text);
-    name.truncate(NAME_BYTES_MAX);
+    name.truncate(SERVER_NAME_BYTES_MAX);
     name
 }
 
@@ -334,7 +334,7 @@ pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) 
                         ));
                     }
                 }
-                None => add_server(*pool, servers, target, &mut adding),
+                None => plan_add_server(*pool, servers, target, &mut adding),
             }
         }
         let all = servers.iter();
@@ -402,10 +402,9 @@ fn choose_pool<'a>(
     used: &mut Vec<FreePool<'a>>,
 ) -> Option<Pool> {
     let is_wanted = |(name, server): (&String, &ObservedServer)| {
-        desired_backend
-            .targets
-            .iter()
-            .any(|target| base_name(name) == target.name && server.address == Some(target.address))
+        desired_backend.targets.iter().any(|target| {
+            strip_numeric_suffix(name) == target.name && server.address == Some(target.address)
+        })
     };
     let rests = |server: &ObservedServer| server.state == ServerState::Maintenance;
     let of_kind = |(pool, _): &FreePool<'_>| pool.kind == desired_backend.kind;
@@ -438,19 +437,19 @@ fn find_server<'a>(
         .range(target.name.clone()..)
         .take_while(|(name, _)| name.starts_with(&target.name))
         .filter(|(name, server)| {
-            base_name(name) == target.name && server.address == Some(target.address)
+            strip_numeric_suffix(name) == target.name && server.address == Some(target.address)
         })
         .min_by_key(|(_, server)| server.state != ServerState::Ready)
 }
 
 /// Returns a server name without the number that makes it unique. Sanitized names contain no dots.
-fn base_name(name: &str) -> &str {
+fn strip_numeric_suffix(name: &str) -> &str {
     name.split_once('.').map_or(name, |(base, _)| base)
 }
 
 /// Adds a server with its endpoint's name. A number is appended if the name is in use, by the same
 /// endpoint at another address or by an endpoint with the same sanitized name.
-fn add_server(
+fn plan_add_server(
     pool: Pool,
     servers: &BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
@@ -476,7 +475,7 @@ fn add_server(
 /// Returns the state that HAProxy would have after all commands for reaching `wanted`. The start
 /// files are rendered from this state. `pools` are the pools that the HAProxy started from them
 /// will have.
-pub(super) fn expected_state(
+pub(super) fn state_after_plan(
     observed: &ObservedState,
     wanted: &DesiredBackends,
     pools: impl Iterator<Item = Pool>,

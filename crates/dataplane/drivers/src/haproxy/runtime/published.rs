@@ -44,7 +44,7 @@ impl OpenPorts {
                 let is_open = lock(&self.open).iter().any(|range| range.contains(port));
                 if is_open && lock(&self.closed).insert(*port) {
                     #[cfg(target_os = "linux")]
-                    net::linux::sock_diag::close_listener((bind, *port).into());
+                    net::linux::sock_diag::destroy_all_listeners((bind, *port).into());
                 }
             }
             before = tokio::select! {

@@ -17,14 +17,14 @@ use std::{
 };
 
 use super::{
-    layout::{Layout, STATISTICS_PORT},
+    layout::{STATISTICS_PORT, StartupLayout},
     plan::{ObservedState, PORT_MAP_PATH, PoolKind, ServerState},
 };
 use crate::haproxy::error::HaproxyError;
 
-/// Name of the symbolic link that points to the active one of [`GENERATION_DIRS`].
+/// Name of the symbolic link that points to the active one of [`ALTERNATING_CONFIG_DIRS`].
 const CURRENT_SYMLINK: &str = "current";
-const GENERATION_DIRS: [&str; 2] = ["boot-a", "boot-b"];
+const ALTERNATING_CONFIG_DIRS: [&str; 2] = ["boot-a", "boot-b"];
 const CONFIG_FILE: &str = "haproxy.cfg";
 const MAP_FILE: &str = "ports.map";
 pub(crate) const LOCK_FILE: &str = "lock";
@@ -63,18 +63,18 @@ pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
 /// Writes new files and replaces the current ones atomically.
 pub(super) fn write(
     dir: &Path,
-    layout: &Layout,
+    layout: &StartupLayout,
     state: &ObservedState,
 ) -> Result<(), HaproxyError> {
     let link = dir.join(CURRENT_SYMLINK);
     let now = fs::read_link(&link).unwrap_or_default();
-    let next = GENERATION_DIRS[usize::from(now == Path::new(GENERATION_DIRS[0]))];
+    let next = ALTERNATING_CONFIG_DIRS[usize::from(now == Path::new(ALTERNATING_CONFIG_DIRS[0]))];
     let into = dir.join(next);
     create_directory(&into)?;
     let json = serde_json::to_string(layout).map_err(io::Error::from);
     for (name, text) in [
         (CONFIG_FILE, render_config(layout, state)),
-        (MAP_FILE, render_map(state)),
+        (MAP_FILE, render_port_map(state)),
         (LAYOUT_FILE, json.map_err(file_error(&into))?),
     ] {
         let path = into.join(name);
@@ -94,24 +94,24 @@ pub(super) fn write(
 }
 
 /// Returns the layout of the current files; `None` if it is missing or invalid.
-pub(super) fn read_layout(dir: &Path) -> Option<Layout> {
+pub(super) fn read_layout(dir: &Path) -> Option<StartupLayout> {
     read_layout_in(&dir.join(CURRENT_SYMLINK))
 }
 
-fn read_layout_in(generation: &Path) -> Option<Layout> {
+fn read_layout_in(generation: &Path) -> Option<StartupLayout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
 /// Returns the stored layout whose description is `description`. Both generation directories are
 /// searched: if a reload succeeded only after the agent had given up on it, HAProxy runs the files
 /// of the inactive generation.
-pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
-    let generations = [CURRENT_SYMLINK].into_iter().chain(GENERATION_DIRS);
+pub(super) fn find_layout(dir: &Path, description: &str) -> Option<StartupLayout> {
+    let generations = [CURRENT_SYMLINK].into_iter().chain(ALTERNATING_CONFIG_DIRS);
     let mut layouts = generations.filter_map(|generation| read_layout_in(&dir.join(generation)));
     layouts.find(|layout| layout.description() == description)
 }
 
-fn render_map(state: &ObservedState) -> String {
+fn render_port_map(state: &ObservedState) -> String {
     let mut text = String::new();
     for (port, values) in &state.ports {
         text.extend(values.iter().map(|value| format!("{port} {value}\n")));
@@ -119,7 +119,7 @@ fn render_map(state: &ObservedState) -> String {
     text
 }
 
-fn render_config(layout: &Layout, state: &ObservedState) -> String {
+fn render_config(layout: &StartupLayout, state: &ObservedState) -> String {
     let mut text = String::from(
         "# Made by sidecar, which writes it anew with every change: do not edit.\n\
          # HAProxy starts with this; after that it is told over admin.sock.\n\n",
@@ -152,7 +152,7 @@ fn render_config(layout: &Layout, state: &ObservedState) -> String {
     text
 }
 
-fn render_global(layout: &Layout) -> String {
+fn render_global(layout: &StartupLayout) -> String {
     let mut text = format!("global\n    description {}\n", layout.description());
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
@@ -181,7 +181,7 @@ fn render_global(layout: &Layout) -> String {
 /// Renders the single frontend for all ports. The map gives the pool of each port; connections to
 /// other ports are rejected. The client timeout is long because a gRPC client may be idle within a
 /// request; between requests the timeout is short.
-fn render_frontend(layout: &Layout) -> String {
+fn render_frontend(layout: &StartupLayout) -> String {
     let mut text = String::from("frontend sidecar\n    mode tcp\n");
     for range in &layout.open {
         let first = SocketAddr::new(layout.asked.bind, *range.start());
@@ -231,8 +231,8 @@ mod tests {
     use super::{super::plan, *};
     use crate::haproxy::runtime::layout::tests::settings;
 
-    fn layout() -> Layout {
-        Layout {
+    fn layout() -> StartupLayout {
+        StartupLayout {
             asked: settings(&[24_100..=24_110]),
             open: vec![24_100..=24_104, 24_106..=24_106],
             http: 2,
@@ -260,7 +260,7 @@ mod tests {
             (24_100, desired_backend(PoolKind::Http, &web)),
             (24_101, desired_backend(PoolKind::Tcp, &db)),
         ]);
-        plan::expected_state(&ObservedState::default(), &wanted, plan::Pool::all(2, 1))
+        plan::state_after_plan(&ObservedState::default(), &wanted, plan::Pool::all(2, 1))
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
             assert!(text.contains(part), "{part}\n{text}");
         }
         assert!(!text.contains("user"), "{text}");
-        assert_eq!(render_map(&state()), "24100 h0\n24101 t0\n");
+        assert_eq!(render_port_map(&state()), "24100 h0\n24101 t0\n");
     }
 
     #[test]

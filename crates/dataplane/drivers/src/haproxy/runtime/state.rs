@@ -79,7 +79,7 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, So
             observed.pools.entry(pool).or_default();
         }
     }
-    read_map(session, &mut observed).await?;
+    read_port_map(session, &mut observed).await?;
     let servers = session.send("show servers state").await?;
     parse_servers(&servers, &mut observed)?;
     Ok(observed)
@@ -92,7 +92,7 @@ pub(super) async fn reread_pools(
     observed: &mut ObservedState,
     pools: &BTreeSet<Pool>,
 ) -> Result<(), SocketError> {
-    read_map(session, observed).await?;
+    read_port_map(session, observed).await?;
     for pool in pools {
         if let Some(servers) = observed.pools.get_mut(pool) {
             servers.clear();
@@ -108,7 +108,7 @@ pub(in crate::haproxy) async fn ports_of_pools(
     session: &mut AdminSession,
 ) -> Result<HashMap<String, u16>, SocketError> {
     let mut observed = ObservedState::default();
-    read_map(session, &mut observed).await?;
+    read_port_map(session, &mut observed).await?;
     let ports = observed.ports.into_iter();
     let pools = ports.flat_map(|(port, names)| {
         let pools = names.into_iter().filter_map(|name| name.parse().ok());
@@ -118,15 +118,15 @@ pub(in crate::haproxy) async fn ports_of_pools(
     Ok(pools.collect())
 }
 
-async fn read_map(
+async fn read_port_map(
     session: &mut AdminSession,
     observed: &mut ObservedState,
 ) -> Result<(), SocketError> {
     let response = session.send(&format!("show map {PORT_MAP_PATH}")).await?;
-    parse_map(&response, observed)
+    parse_port_map(&response, observed)
 }
 
-fn parse_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
+fn parse_port_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
     observed.ports.clear();
     observed.invalid_entries.clear();
     for line in response.lines().filter(|line| !line.trim().is_empty()) {
@@ -310,7 +310,7 @@ mod tests {
             assert!(error.to_string().starts_with("HAProxy answered"), "{text}");
         }
         let mut observed = observed();
-        assert!(parse_map("Unknown map identifier.", &mut observed).is_err());
+        assert!(parse_port_map("Unknown map identifier.", &mut observed).is_err());
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let mut observed = observed();
         let response =
             "0x556ebb345750 20001 h1\n0x7f31 20001 t9\n0x1 020 h1\n0x2 web h1\n0x3 70000 x";
-        parse_map(response, &mut observed).unwrap();
+        parse_port_map(response, &mut observed).unwrap();
         assert_eq!(observed.ports.len(), 1);
         assert_eq!(Vec::from_iter(&observed.ports[&20001]), ["h1", "t9"]);
         assert_eq!(observed.invalid_entries, ["0x1", "0x2", "0x3"]);

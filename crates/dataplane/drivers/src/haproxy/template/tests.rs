@@ -86,7 +86,7 @@ fn custom_templates_render_as_in_go() {
 fn instance_with_other_ports_than_the_oldest_is_omitted() {
     let old = service("b", "1", "web", &[(8080, 1), (9000, 2)]);
     let young = |id: &str, ports: &[(u16, u16)]| Service {
-        created: now().next(),
+        created: now().next_nanosecond(),
         ..service("a", id, "web", ports)
     };
     let catalog = catalog([
@@ -119,7 +119,7 @@ fn reserve_is_neither_listed_nor_reported() {
 fn all_ports_are_served_if_the_near_instance_lacks_one() {
     let old = service("far", "1", "web", &[(80, 8001), (81, 8002)]);
     let mut near = service("near", "2", "web", &[(80, 8003)]);
-    near.created = now().next();
+    near.created = now().next_nanosecond();
     let catalog = catalog_with([old, near], reserve_first);
     let listed = "{{ range .Services.web }}{{ .Hostname }} {{ end }}{{ getPorts \"web\" }}";
     assert_eq!(text(listed, &catalog), "far map[80:8001 81:8002]");

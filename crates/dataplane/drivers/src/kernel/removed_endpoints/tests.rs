@@ -23,7 +23,7 @@ fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
     for port in ports {
         removed.add(endpoint(*port), ("here".to_owned(), port.to_string()));
     }
-    removed.recheck(snapshot, &BTreeSet::new(), Instant::now());
+    removed.mark_dead_endpoints(snapshot, &BTreeSet::new(), Instant::now());
     removed
 }
 
@@ -45,7 +45,7 @@ fn endpoints_linger_while_alive_or_draining() {
     let mut removed = after_removal(&[1, 2, 3, 4, 5], &snapshot(&instances));
     assert_eq!(ports(&removed), (vec![1, 2], vec![3, 4, 5]));
     let later = snapshot(&[(1, Status::Alive), (2, Status::Tombstone)]);
-    removed.recheck(&later, &BTreeSet::new(), Instant::now());
+    removed.mark_dead_endpoints(&later, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2, 3, 4, 5]));
 }
 
@@ -70,7 +70,7 @@ fn connections_to_a_host_without_an_agent_end_when_it_is_lost() {
     assert_eq!(ports(&removed), (vec![1], vec![]));
     let hosts = removed.hosts_without_agent(&orphaned);
     assert_eq!(hosts, BTreeSet::from([endpoint(1).1.ip()]));
-    removed.recheck(&orphaned, &hosts, Instant::now());
+    removed.mark_dead_endpoints(&orphaned, &hosts, Instant::now());
     assert_eq!(ports(&removed), (vec![], vec![1]));
     assert!(removed.hosts_without_agent(&orphaned).is_empty());
 }
@@ -101,7 +101,7 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
     removed.adopt_from_previous_agent(endpoints.into(), &current, Instant::now());
     removed.record_local_addresses(&LocalHost::default());
-    removed.recheck(&current, &BTreeSet::new(), Instant::now());
+    removed.mark_dead_endpoints(&current, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2]));
 }
 

@@ -115,10 +115,10 @@ pub(super) struct EndpointSnapshot {
 pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     /// Whether this is the single connection that tests the endpoint after an ejection.
-    trial: bool,
+    is_trial: bool,
     /// Whether this endpoint gets the longer connect timeout: no other endpoint is left, or it
     /// holds the client's sticky session and is not marked as failed.
-    last: bool,
+    uses_long_timeout: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
 }
@@ -162,7 +162,7 @@ impl EndpointPool {
             entry.token = identity.token;
             entry
                 .endpoint
-                .set_identity(identity.token, identity.close_key);
+                .set_token_and_close_key(identity.token, identity.close_key);
             match identity.is_sticky_only {
                 true => inner.sticky_only.push(entry),
                 false => inner.entries.push(entry),
@@ -207,11 +207,11 @@ impl EndpointPool {
         entry.endpoint.open.fetch_add(1, Relaxed);
         Some(SelectedEndpoint {
             endpoint: entry.endpoint.clone(),
-            trial: false,
+            is_trial: false,
             // Use the longer connect timeout, so that one lost packet does not move the client's
             // session to another instance. An endpoint that has failed before gets the short
             // timeout, unless it is the only one.
-            last: entry.ejection.is_none() || inner.entries.len() == 1,
+            uses_long_timeout: entry.ejection.is_none() || inner.entries.len() == 1,
             is_sticky: true,
         })
     }
@@ -332,7 +332,7 @@ impl EndpointPool {
     pub(super) fn record_failure(&self, selected: &SelectedEndpoint, now: Instant) {
         selected.endpoint.failures.fetch_add(1, Relaxed);
         if let Some(entry) = lock(&self.inner).find_entry(selected) {
-            entry.eject(selected.trial, now);
+            entry.eject(selected.is_trial, now);
         }
     }
 
@@ -341,7 +341,7 @@ impl EndpointPool {
         selected.endpoint.failures.fetch_add(1, Relaxed);
         for entry in &mut lock(&self.inner).entries {
             if Arc::ptr_eq(&entry.endpoint, &selected.endpoint) {
-                entry.eject(selected.trial, now);
+                entry.eject(selected.is_trial, now);
             } else if entry.endpoint.destination.address.ip()
                 == selected.endpoint.destination.address.ip()
             {
@@ -362,7 +362,7 @@ impl EndpointPool {
     }
 
     /// Returns the reserve endpoints if a regular endpoint is available, and none otherwise.
-    pub(super) fn unneeded_reserve_endpoints(&self, now: Instant) -> Vec<Destination> {
+    pub(super) fn unneeded_failover_endpoints(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
         if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
@@ -426,16 +426,16 @@ impl PoolState {
         entry.endpoint.open.fetch_add(1, Relaxed);
         SelectedEndpoint {
             endpoint: entry.endpoint.clone(),
-            trial,
-            last,
+            is_trial: trial,
+            uses_long_timeout: last,
             is_sticky: false,
         }
     }
 
     fn exceeds_load_ratio(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
-        let heaviest = f64::from(one.weight.max(other.weight));
-        one.load_cost(heaviest, now) > LOAD_RATIO_MAX * other.load_cost(heaviest, now)
+        let max_weight = f64::from(one.weight.max(other.weight));
+        one.load_cost(max_weight, now) > LOAD_RATIO_MAX * other.load_cost(max_weight, now)
     }
 
     /// Returns the pool entry of a selected endpoint, unless it was removed (and perhaps added
@@ -479,9 +479,9 @@ impl PoolEntry {
 
     /// Load of the endpoint: see [`Upstream::load_cost`]. `heaviest` is the largest weight among
     /// the compared endpoints.
-    fn load_cost(&self, heaviest: f64, now: Instant) -> f64 {
+    fn load_cost(&self, max_weight: f64, now: Instant) -> f64 {
         self.endpoint
-            .load_cost(f64::from(self.weight) / heaviest, now)
+            .load_cost(f64::from(self.weight) / max_weight, now)
     }
 
     /// Sort key for selection: available endpoints first, then reserve endpoints, then ejected
@@ -512,8 +512,8 @@ impl SelectedEndpoint {
         endpoint.open.fetch_add(1, Relaxed);
         let selected = Self {
             endpoint,
-            trial: false,
-            last: false,
+            is_trial: false,
+            uses_long_timeout: false,
             is_sticky: false,
         };
         (!selected.endpoint.is_retired()).then_some(selected)
@@ -529,12 +529,12 @@ impl SelectedEndpoint {
 
     /// Returns whether the client could use another endpoint instead of this one.
     pub(super) fn has_alternative_endpoint(&self) -> bool {
-        !self.last && !self.is_sticky
+        !self.uses_long_timeout && !self.is_sticky
     }
 
     /// Returns the connect timeout for this endpoint, which is longer if no other endpoint is left.
     pub(super) fn connect_timeout(&self, limits: &ProxyLimits) -> Duration {
-        match self.last {
+        match self.uses_long_timeout {
             true => limits.connect_timeout_last,
             false => limits.connect_timeout,
         }
@@ -681,7 +681,7 @@ mod tests {
         assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
         assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_TIME_MIN), [1, 2]);
         let last = pool.pick_for_request(&[address(2)], now).unwrap();
-        assert!(last.last && port_of(&last) == 1);
+        assert!(last.uses_long_timeout && port_of(&last) == 1);
         let all = [address(1), address(2)];
         assert!(pool.pick_for_request(&all, now).is_none());
     }
@@ -721,9 +721,14 @@ mod tests {
             pool.pick_for_connection(&[address(1), address(2)], now)
                 .is_none()
         );
-        assert!(!pool.pick_for_connection(&[], now).unwrap().last);
+        assert!(
+            !pool
+                .pick_for_connection(&[], now)
+                .unwrap()
+                .uses_long_timeout
+        );
         let last = pool.pick_for_connection(&[address(1)], now).unwrap();
-        assert!(last.last && port_of(&last) == 2);
+        assert!(last.uses_long_timeout && port_of(&last) == 2);
     }
 
     #[test]

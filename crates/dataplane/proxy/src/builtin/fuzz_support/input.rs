@@ -2,7 +2,7 @@
 
 /// Maximum number of pieces into which the fuzz input is split for sending. Each piece costs system
 /// calls.
-const PIECES_MAX: usize = 512;
+const WRITE_CHUNKS_MAX: usize = 512;
 
 /// One fuzz case: 12 bytes of parameters, followed by the bytes that the peer sends.
 #[derive(Debug)]
@@ -32,16 +32,17 @@ impl FuzzInput {
     }
 
     /// Cuts `bytes` into the pieces in which they arrive.
-    pub(in crate::builtin) fn pieces<'a>(&self, mut bytes: &'a [u8]) -> Vec<&'a [u8]> {
-        let scale = bytes.len() / PIECES_MAX + 1;
-        let mut pieces = Vec::new();
+    pub(in crate::builtin) fn split_into_pieces<'a>(&self, mut bytes: &'a [u8]) -> Vec<&'a [u8]> {
+        let scale = bytes.len() / WRITE_CHUNKS_MAX + 1;
+        let mut split_into_pieces = Vec::new();
         while !bytes.is_empty() {
-            let length = usize::from(self.lengths[pieces.len() % self.lengths.len()]) + 1;
+            let length =
+                usize::from(self.lengths[split_into_pieces.len() % self.lengths.len()]) + 1;
             let (piece, rest) = bytes.split_at(bytes.len().min(length * scale));
-            pieces.push(piece);
+            split_into_pieces.push(piece);
             bytes = rest;
         }
-        pieces
+        split_into_pieces
     }
 }
 

@@ -99,7 +99,7 @@ impl ProxyError {
         match self {
             Self::Malformed(error) => error.to_string(),
             Self::HeadTimeout => "the head of the request did not come in time".to_owned(),
-            Self::Refused(refusal) => refusal.to_string(),
+            Self::Refused(rejection) => rejection.to_string(),
             Self::ClientBroken => "the body of the request is incomplete".to_owned(),
             Self::ClientGone => "the client has closed the connection".to_owned(),
             Self::NoEndpoint => format!("no instance of {service} is healthy"),
@@ -129,12 +129,12 @@ impl ProxyError {
     /// Returns the headers of the error response, except those for body framing and connection
     /// management.
     pub(super) fn response_headers(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let may_be_otherwise = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
+        let is_temporary = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
         let fields = [
             ("content-type", "text/plain; charset=utf-8"),
             ("proxy-status", self.proxy_status_header()),
         ];
-        let retry_after = may_be_otherwise.then_some(("retry-after", RETRY_AFTER_SECS));
+        let retry_after = is_temporary.then_some(("retry-after", RETRY_AFTER_SECS));
         fields.into_iter().chain(retry_after)
     }
 
@@ -156,7 +156,7 @@ impl ProxyError {
         }
         response
             .headers_mut()
-            .insert(header::DATE, h2_header_rewrite::date_value());
+            .insert(header::DATE, h2_header_rewrite::current_date_header_value());
         response
     }
 }

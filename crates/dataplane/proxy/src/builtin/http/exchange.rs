@@ -84,10 +84,10 @@ pub(super) trait EndpointSide<C> {
     /// Whether the connection also carries other requests. If so, the endpoint's host is always
     /// monitored for loss. If not, it is monitored only when another endpoint could serve the
     /// request, so that a short network outage does not abort the request.
-    const IS_SHARED: bool;
+    const IS_MULTIPLEXED: bool;
 
     /// Returns ready once the request head has been written to the endpoint's connection.
-    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
+    fn poll_request_head_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
     /// Waits for the next response head. An informational (1xx) one is relayed to the client and
     /// yields `None`.
@@ -121,8 +121,8 @@ impl HttpExchange<'_> {
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
         let error = loop {
-            if let Some(refusal) = self.rejection.take() {
-                break refusal;
+            if let Some(rejection) = self.rejection.take() {
+                break rejection;
             }
             let attempt = match self.attempts.next_attempt() {
                 Ok(attempt) => attempt,
@@ -131,14 +131,17 @@ impl HttpExchange<'_> {
                 }
                 Err(error) => break error,
             };
-            if !self.caller.may_proceed(attempt.port, attempt.shared) {
+            if !self
+                .caller
+                .passes_access_check(attempt.port, attempt.shared)
+            {
                 // The route has become private, and this client may no longer use it. Send no
                 // response. The client gets a TCP reset, as it would if it opened a new connection.
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
             self.call.set_target_instance(instance);
-            let mut links_tried = 1;
+            let mut connections_tried = 1;
             let failure = loop {
                 let outcome = tokio::select! {
                     biased;
@@ -153,8 +156,10 @@ impl HttpExchange<'_> {
                 match outcome {
                     Ok(()) => return,
                     // Only this connection was stale, so retry on the same endpoint.
-                    Err(AttemptError::Stale) if links_tried < STALE_CONNECTION_ATTEMPTS_MAX => {
-                        links_tried += 1;
+                    Err(AttemptError::Stale)
+                        if connections_tried < STALE_CONNECTION_ATTEMPTS_MAX =>
+                    {
+                        connections_tried += 1;
                     }
                     Err(failure) => break failure,
                 }
@@ -204,7 +209,7 @@ impl HttpExchange<'_> {
         let mut waiting_since = Some(now);
         poll_fn(move |cx| {
             let mut is_client_ready = client.poll_ready(cx)?.is_ready();
-            if endpoint.poll_sent(cx)?.is_ready() {
+            if endpoint.poll_request_head_sent(cx)?.is_ready() {
                 let head = upload.poll_alongside(cx, |cx| {
                     while is_client_ready {
                         if let Some(head) = ready!(endpoint.poll_head(cx, client))? {
@@ -224,7 +229,7 @@ impl HttpExchange<'_> {
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }
-                if !upload.progress.has_ended() {
+                if !upload.progress.has_stopped_sending() {
                     // The upload is still running. A client may pause it for any length of
                     // time, so the response timeout does not run.
                     waiting_since = None;
@@ -240,17 +245,19 @@ impl HttpExchange<'_> {
             // the request as overdue, and time out. Most responses arrive before the first event,
             // so the timer rarely fires.
             let watch_from = now + HOST_LOSS_DETECTION_DELAY;
-            if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {
+            if (E::IS_MULTIPLEXED || attempt.can_fail_over)
+                && deadline.is_none_or(|due| watch_from < due)
+            {
                 ready!(self.timer.poll(cx, Some(watch_from)));
                 if endpoint.poll_host_loss(cx).is_ready() {
-                    return Poll::Ready(Err(AttemptError::Vanished));
+                    return Poll::Ready(Err(AttemptError::HostLost));
                 }
             }
             if let Some(overdue) = self.call.overdue_at()
                 && deadline.is_none_or(|due| overdue < due)
             {
                 ready!(self.timer.poll(cx, Some(overdue)));
-                self.call.set_overdue();
+                self.call.mark_overdue();
             }
             ready!(self.timer.poll(cx, deadline));
             Poll::Ready(Err(ProxyError::ResponseTimeout.into()))

@@ -104,7 +104,8 @@ pub(super) fn prepare_request(
 pub(super) fn prepare_response(head: &mut response::Parts) {
     remove_hop_by_hop(&mut head.headers);
     if !head.headers.contains_key(header::DATE) {
-        head.headers.insert(header::DATE, date_value());
+        head.headers
+            .insert(header::DATE, current_date_header_value());
     }
     append_list_item(
         &mut head.headers,
@@ -195,7 +196,8 @@ fn rewrite_target(head: &mut request::Parts, server: SocketAddr) -> Result<(), R
         if head.version == Version::HTTP_11 {
             return Err(RequestRejection::NoHost);
         }
-        head.headers.insert(header::HOST, address_value(server));
+        head.headers
+            .insert(header::HOST, address_header_value(server));
     }
     Ok(())
 }
@@ -259,12 +261,12 @@ fn append_list_item(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue
 }
 
 /// Formats an address as a header value.
-pub(super) fn address_value(address: impl ToString) -> HeaderValue {
+pub(super) fn address_header_value(address: impl ToString) -> HeaderValue {
     HeaderValue::try_from(address.to_string()).unwrap_or(HeaderValue::from_static("unknown"))
 }
 
 /// The current time as the value of Date.
-pub(super) fn date_value() -> HeaderValue {
+pub(super) fn current_date_header_value() -> HeaderValue {
     HeaderValue::from_bytes(&date::current_http_date()).unwrap_or(HeaderValue::from_static(""))
 }
 

@@ -72,7 +72,7 @@ pub(super) async fn serve(
     };
     tokio::select! {
         biased;
-        () = shared.cut_off.cancelled() => {}
+        () = shared.force_close.cancelled() => {}
         () = closing => {}
         () = serve_connection(client, caller, &port, meter, &shared) => {}
     }

@@ -57,11 +57,11 @@ pub(super) async fn serve_silent_client(
             biased;
             _ = client.readable() => None,
             () = shared.closing.cancelled() => None,
-            greeting = read_server_banner(caller, port, shared) => greeting,
+            banner = read_server_banner(caller, port, shared) => banner,
         }
     };
-    let greeting = timeout(shared.limits.client_timeout, first).await.ok()?;
-    let Some((endpoint, selected, beginning)) = greeting else {
+    let banner = timeout(shared.limits.client_timeout, first).await.ok()?;
+    let Some((endpoint, selected, beginning)) = banner else {
         return Some(client);
     };
     let call =

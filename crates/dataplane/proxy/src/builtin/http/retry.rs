@@ -53,7 +53,7 @@ pub(super) enum AttemptError {
     /// The connection ended after part of the request may have been sent.
     Lost,
     /// The request may have been sent, but the endpoint's host has stopped acknowledging data.
-    Vanished,
+    HostLost,
     /// A retry would not help, so the request ends with this error.
     Final(ProxyError),
 }
@@ -84,7 +84,7 @@ pub(super) struct Attempt<'a> {
     /// Whether the request is safe to retry even if an endpoint may already have received it.
     pub(super) is_repeatable: bool,
     /// Whether the request is retried on another endpoint if this one does not respond to it.
-    pub(super) may_repeat: bool,
+    pub(super) can_fail_over: bool,
 }
 
 impl Attempt<'_> {
@@ -97,8 +97,8 @@ impl Attempt<'_> {
     /// # Errors
     /// When the endpoint refuses, or does not accept in time.
     pub(super) async fn dial(&self) -> io::Result<ProxyStream> {
-        let unheard_max = Some(self.shared.limits.unheard_max);
-        connection::dial_endpoint(&self.selected, self.port, self.shared, unheard_max).await
+        let user_timeout = Some(self.shared.limits.unheard_max);
+        connection::dial_endpoint(&self.selected, self.port, self.shared, user_timeout).await
     }
 
     /// Records a failure on an HTTP/1.1 connection. `is_fresh` means that the connection was opened
@@ -112,7 +112,7 @@ impl Attempt<'_> {
                 self.upstream().h1_pool.close_unauthenticated();
                 return AttemptError::Stale;
             }
-            AttemptError::Vanished => pool.record_host_failure(&self.selected, Instant::now()),
+            AttemptError::HostLost => pool.record_host_failure(&self.selected, Instant::now()),
             AttemptError::Lost | AttemptError::Final(ProxyError::MalformedResponse(_))
                 if is_fresh =>
             {
@@ -126,7 +126,7 @@ impl Attempt<'_> {
 
 /// Sticky-session data of one request, if its route has sticky sessions.
 #[derive(Debug)]
-struct StickyRequest {
+struct RequestStickiness {
     stickiness: Arc<Stickiness>,
     affinity: Option<Affinity>,
     /// Attributes of the proxy's sticky-session cookie; `None` if the route sets no cookie.
@@ -155,7 +155,7 @@ pub(super) struct RetryState<'a> {
     /// is left.
     is_last_resort: bool,
     wait: ClientWait,
-    sticky: Option<StickyRequest>,
+    sticky: Option<RequestStickiness>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
     /// it.
     pub(super) authenticated_upstream: Option<Arc<Upstream>>,
@@ -187,7 +187,7 @@ impl<'a> RetryState<'a> {
 
     /// Reads the sticky-session cookie or header from the request, if the route is sticky.
     pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
-        self.sticky = self.port.stickiness().map(|stickiness| StickyRequest {
+        self.sticky = self.port.stickiness().map(|stickiness| RequestStickiness {
             affinity: stickiness.request_affinity(fields),
             cookie_attributes: stickiness.cookie_attributes(fields),
             stickiness,
@@ -223,7 +223,7 @@ impl<'a> RetryState<'a> {
     /// The error for the client when no endpoint is left, or the deadline has passed.
     pub(super) fn next_attempt(&mut self) -> Result<Attempt<'a>, ProxyError> {
         let pool = &self.port.pool;
-        let but_lost = [self.tried.as_slice(), &self.lost].concat();
+        let excluded = [self.tried.as_slice(), &self.lost].concat();
         let bound = self
             .authenticated_upstream
             .take()
@@ -233,7 +233,7 @@ impl<'a> RetryState<'a> {
         let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
             .or_else(sticky)
-            .or_else(|| pool.pick_for_request(&but_lost, self.now));
+            .or_else(|| pool.pick_for_request(&excluded, self.now));
         if selected.is_none() && !self.lost.is_empty() {
             // Only a connection broke, and the endpoint itself may be fine. No other endpoint is
             // left, so try it again.
@@ -258,7 +258,7 @@ impl<'a> RetryState<'a> {
             selected,
             begun: self.now,
             is_repeatable: self.is_repeatable,
-            may_repeat: self.is_repeatable && !self.is_last_resort,
+            can_fail_over: self.is_repeatable && !self.is_last_resort,
         })
     }
 
@@ -282,12 +282,12 @@ impl<'a> RetryState<'a> {
     ) -> bool {
         let may_wait = match failure {
             AttemptError::HostUnreachable => true,
-            AttemptError::Vanished => self.is_repeatable,
+            AttemptError::HostLost => self.is_repeatable,
             _ => false,
         };
         may_wait
             && self
-                .wait_before_retry(RetryableFailure::SilentHost(&attempt.selected))
+                .wait_before_retry(RetryableFailure::UnresponsiveHost(&attempt.selected))
                 .await
     }
 
@@ -295,7 +295,7 @@ impl<'a> RetryState<'a> {
     /// endpoints get another attempt.
     async fn wait_before_retry(&mut self, failure: RetryableFailure<'_>) -> bool {
         let decision = self.wait.decide_retry(failure, Instant::now());
-        if let (RetryableFailure::SilentHost(selected), RetryDecision::RetryAfterPause) =
+        if let (RetryableFailure::UnresponsiveHost(selected), RetryDecision::RetryAfterDelay) =
             (failure, decision)
         {
             // Drop the pooled connections. A new connect shows whether the host is back, without
@@ -346,11 +346,11 @@ impl<'a> RetryState<'a> {
                     self.port.counts.retries.fetch_sub(1, Relaxed);
                 }
             }
-            AttemptError::Lost | AttemptError::Vanished => {
+            AttemptError::Lost | AttemptError::HostLost => {
                 upstream.requests.record_failure();
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.close_unauthenticated();
-                let is_final = if matches!(failure, AttemptError::Vanished) {
+                let is_final = if matches!(failure, AttemptError::HostLost) {
                     // Several hosts can go down together, so every endpoint is tried.
                     self.is_last_resort
                 } else {
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn request_moves_to_the_next_host_while_hosts_vanish() {
-        let (mut hosts, error) = failures(|| AttemptError::Vanished);
+        let (mut hosts, error) = failures(|| AttemptError::HostLost);
         assert_eq!(error, ProxyError::ConnectionTerminated);
         assert_eq!(hosts.len(), 5, "one of them is tried again: {hosts:?}");
         hosts.truncate(4);

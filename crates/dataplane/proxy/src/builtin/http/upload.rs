@@ -30,7 +30,7 @@ const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
 /// If an endpoint reads this many bytes after `SOCKET_BUFFER_FILL_TIME`, it evidently wants the
 /// body, and closing the connection early counts as a failure. Servers that only discard a body
 /// read less before they close: Go's up to 256 KiB, the JDK's 64 KiB.
-const WANTED_BODY_BYTES_MIN: u64 = 1 << 20;
+const ENDPOINT_WANTS_BODY_BYTES: u64 = 1 << 20;
 
 /// How long an accepted upload may stall before a warning is logged. The upload is not aborted,
 /// since an endpoint that never reads it looks like one that is busy.
@@ -55,7 +55,7 @@ pub(super) fn stall_timeout(status: u16, limits: &ProxyLimits) -> Duration {
 
 /// Outcome of an upload that continued after its response was complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UploadEnd {
+pub(super) enum LateUploadOutcome {
     /// The whole body was written to the endpoint's connection.
     Whole,
     /// The endpoint has closed its connection, and does not want the rest. The client is still
@@ -94,7 +94,7 @@ impl<'a> Upload<'a> {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
     ) -> Poll<Result<T, AttemptError>> {
-        let had_ended = self.progress.has_ended();
+        let had_ended = self.progress.has_stopped_sending();
         if !had_ended {
             self.poll_sending(cx)?;
         }
@@ -115,7 +115,7 @@ impl<'a> Upload<'a> {
     ) -> Result<(), CopyError> {
         let both = poll_fn(|cx| self.poll_alongside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
         both.await.map_err(|failure| match failure {
-            AttemptError::Vanished => CopyError::From(io::ErrorKind::TimedOut.into()),
+            AttemptError::HostLost => CopyError::From(io::ErrorKind::TimedOut.into()),
             _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
         })?
     }
@@ -125,17 +125,17 @@ impl<'a> Upload<'a> {
     pub(super) async fn finish(
         &mut self,
         status: u16,
-        pause_max: Duration,
+        stall_limit: Duration,
         attempt: &Attempt<'_>,
-    ) -> UploadEnd {
+    ) -> LateUploadOutcome {
         let (progress, responded) = (self.progress, Instant::now());
-        let mut pause = pin!(sleep(pause_max));
+        let mut stall_deadline = pin!(sleep(stall_limit));
         let mut stall = pin!(sleep(STALL_WARNING_AFTER));
         let mut should_warn = is_success(status);
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
             self.poll_sending(cx)?;
-            if progress.has_ended() {
+            if progress.has_stopped_sending() {
                 return Poll::Ready(Ok(()));
             }
             let new_bytes = progress.sent_bytes() - sent_bytes;
@@ -145,7 +145,7 @@ impl<'a> Upload<'a> {
                 if now - responded >= SOCKET_BUFFER_FILL_TIME {
                     read_bytes += new_bytes;
                 }
-                pause.as_mut().reset(now + pause_max);
+                stall_deadline.as_mut().reset(now + stall_limit);
                 stall.as_mut().reset(now + STALL_WARNING_AFTER);
             }
             if should_warn && stall.as_mut().poll(cx).is_ready() {
@@ -154,27 +154,27 @@ impl<'a> Upload<'a> {
                     .port
                     .log_stalled_upload(attempt.selected.destination());
             }
-            pause.as_mut().poll(cx).map(Ok)
+            stall_deadline.as_mut().poll(cx).map(Ok)
         });
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
         if progress.is_complete() {
-            return UploadEnd::Whole;
+            return LateUploadOutcome::Whole;
         }
         if has_client_failed {
-            return UploadEnd::Abandoned;
+            return LateUploadOutcome::Abandoned;
         }
         let may_be_wanted = is_success(status) && !progress.may_be_declined.load(Relaxed);
-        match (may_be_wanted, progress.has_ended()) {
-            (false, false) => UploadEnd::Abandoned,
-            (false, true) => UploadEnd::Declined,
-            (true, false) => UploadEnd::Lost,
+        match (may_be_wanted, progress.has_stopped_sending()) {
+            (false, false) => LateUploadOutcome::Abandoned,
+            (false, true) => LateUploadOutcome::Declined,
+            (true, false) => LateUploadOutcome::Lost,
             (true, true) => {
                 attempt
                     .port
                     .log_incomplete_upload(attempt.selected.destination());
-                match read_bytes < WANTED_BODY_BYTES_MIN {
-                    true => UploadEnd::Declined,
-                    false => UploadEnd::Lost,
+                match read_bytes < ENDPOINT_WANTS_BODY_BYTES {
+                    true => LateUploadOutcome::Declined,
+                    false => LateUploadOutcome::Lost,
                 }
             }
         }
@@ -253,7 +253,7 @@ impl UploadProgress {
     }
 
     /// Returns whether sending has stopped, because the body is complete or the transfer failed.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(super) fn has_stopped_sending(&self) -> bool {
         self.has_ended.load(Relaxed)
     }
 

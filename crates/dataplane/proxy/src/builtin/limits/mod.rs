@@ -86,7 +86,7 @@ impl Default for ProxyLimits {
 
 impl ProxyLimits {
     /// Idle timeout of a client's connection while other clients wait for capacity; 30.5 s.
-    pub(super) fn idle_timeout_crowded(&self) -> Duration {
+    pub(super) fn idle_timeout_when_full(&self) -> Duration {
         self.idle_timeout / 20
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use routes::Intake;
+use routes::InterceptionMode;
 use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -61,7 +61,7 @@ impl OpenSocket {
 #[derive(Debug)]
 pub(in crate::builtin) struct Listener {
     pub(in crate::builtin) socket: OpenSocket,
-    pub(in crate::builtin) intake: Intake,
+    pub(in crate::builtin) interception: InterceptionMode,
     /// Port number to which the socket is bound. It differs from the ServicePort if clients are
     /// steered or redirected.
     pub(in crate::builtin) local_port: u16,
@@ -74,11 +74,11 @@ pub(in crate::builtin) struct Listener {
 impl Listener {
     pub(in crate::builtin) fn start(
         socket: OpenSocket,
-        intake: Intake,
+        interception: InterceptionMode,
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
     ) -> Self {
-        let mut listener = Self::new_paused(socket, intake, port, shared);
+        let mut listener = Self::new_paused(socket, interception, port, shared);
         listener.resume();
         listener
     }
@@ -89,27 +89,27 @@ impl Listener {
         socket: OpenSocket,
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
-        tether: &ConnectionGroup,
+        group: &ConnectionGroup,
     ) -> Self {
-        let mut listener = Self::new_paused(socket, Intake::Direct, port, shared);
-        listener.clients.connection_group = Some(tether.clone());
+        let mut listener = Self::new_paused(socket, InterceptionMode::Direct, port, shared);
+        listener.clients.connection_group = Some(group.clone());
         listener
     }
 
     fn new_paused(
         socket: OpenSocket,
-        intake: Intake,
+        interception: InterceptionMode,
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
     ) -> Self {
         Self {
             local_port: socket.local_port(),
             socket,
-            intake,
+            interception,
             clients: ClientAcceptor {
                 port: port.clone(),
                 shared: shared.clone(),
-                intake,
+                interception,
                 connection_group: None,
             },
             stop: CancellationToken::new(),
@@ -160,7 +160,9 @@ pub(in crate::builtin) async fn close_listeners(listeners: impl IntoIterator<Ite
         listener.pause().await;
         match &listener.socket {
             OpenSocket::Tcp(socket) => listener.clients.accept_queued_clients(socket),
-            OpenSocket::Udp(socket) if listener.intake == Intake::Direct => socket.allow_rebind(),
+            OpenSocket::Udp(socket) if listener.interception == InterceptionMode::Direct => {
+                socket.set_reuse_address();
+            }
             OpenSocket::Udp(_) => {}
         }
     }
@@ -215,7 +217,7 @@ pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::ne
 /// Group of connections that can be closed together.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct ConnectionGroup {
-    cut: CancellationToken,
+    close_token: CancellationToken,
     /// When notified, closes the connections that are open at that moment. Several groups may share
     /// this `Notify`.
     interruption: Arc<Notify>,
@@ -226,7 +228,7 @@ impl ConnectionGroup {
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) fn new(interruption: Arc<Notify>) -> Self {
         Self {
-            cut: CancellationToken::new(),
+            close_token: CancellationToken::new(),
             interruption,
             watchers: TaskTracker::new(),
         }
@@ -236,7 +238,7 @@ impl ConnectionGroup {
     /// connection's own task need not poll them on every request.
     fn track(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
-        let cut = self.cut.clone().cancelled_owned();
+        let cut = self.close_token.clone().cancelled_owned();
         let interrupted = self.interruption.clone().notified_owned();
         self.watchers.spawn(async move {
             tokio::select! {
@@ -249,10 +251,10 @@ impl ConnectionGroup {
 
     /// Waits up to `time` for the connections to finish, and then closes the rest.
     #[cfg(target_os = "linux")]
-    pub(in crate::builtin) async fn close_after(&self, time: std::time::Duration) {
+    pub(in crate::builtin) async fn close_after(&self, grace_period: std::time::Duration) {
         self.watchers.close();
-        let _ = tokio::time::timeout(time, self.watchers.wait()).await;
-        self.cut.cancel();
+        let _ = tokio::time::timeout(grace_period, self.watchers.wait()).await;
+        self.close_token.cancel();
         self.watchers.wait().await;
     }
 }
@@ -262,7 +264,7 @@ impl ConnectionGroup {
 struct ClientAcceptor {
     port: Arc<ServedPort>,
     shared: Arc<ProxyState>,
-    intake: Intake,
+    interception: InterceptionMode,
     connection_group: Option<ConnectionGroup>,
 }
 
@@ -310,12 +312,14 @@ impl ClientAcceptor {
         // All sockets that get their clients by BPF steering share one port number. Reset a client
         // that connected to that number directly, or that was meant for another socket which has
         // since closed.
-        if self.intake == Intake::Steered && client.0.local_addr().ok() != Some(self.port.address) {
+        if self.interception == InterceptionMode::Steered
+            && client.0.local_addr().ok() != Some(self.port.address)
+        {
             return close_with_reset(client.0);
         }
         let connection = start_connection(client, &self.port, &self.shared, permit);
-        if let (Some(tether), Some(connection)) = (&self.connection_group, connection) {
-            tether.track(connection);
+        if let (Some(group), Some(connection)) = (&self.connection_group, connection) {
+            group.track(connection);
         }
     }
 }
@@ -375,7 +379,7 @@ async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Prox
         return;
     }
     shared.accept_failures.fetch_add(1, Relaxed);
-    if lock(&shared.accept_failure).record_failure(Instant::now()) {
+    if lock(&shared.accept_failure_log).record_failure(Instant::now()) {
         tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
     }
     // The listener stays readable, so without a delay the accept loop would spin.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use routes::{Intake, PortKey, PortPlacement, Route, Routes};
+use routes::{InterceptionMode, PortKey, PortPlacement, Route, Routes};
 use tokio::task::coop::consume_budget;
 
 use super::{
@@ -61,7 +61,7 @@ pub(in crate::builtin) struct PortTable {
     /// Sockets inherited from the previous proxy, kept until the first routes are applied.
     inherited: ListeningSockets,
     /// UDP sockets that no longer receive, but still send the last replies of their sessions.
-    replying: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
+    draining_udp: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
 }
 
 /// One ServicePort with its listeners and their state.
@@ -96,11 +96,14 @@ impl SecondaryListener {
 impl PortListeners {
     /// Returns the status; `None` for a port that another data plane serves.
     pub(in crate::builtin) fn status(&self, now: Instant) -> Option<PortStatus> {
-        let intake = self.listener.as_ref().map(|listener| listener.intake);
+        let interception = self.listener.as_ref().map(|listener| listener.interception);
         (!self.is_served_by_other_plane()).then(|| PortStatus {
             listen: self.state.clone(),
-            redirected: matches!(intake, Some(Intake::Redirected | Intake::Steered)),
-            steered: intake == Some(Intake::Steered),
+            redirected: matches!(
+                interception,
+                Some(InterceptionMode::Redirected | InterceptionMode::Steered)
+            ),
+            steered: interception == Some(InterceptionMode::Steered),
             is_twin_taken: self.is_secondary_taken(),
             ..self.port.status(now)
         })
@@ -113,7 +116,7 @@ impl PortListeners {
             Some(published) => {
                 self.state != published.listen
                     || self.is_secondary_taken() != published.is_twin_taken
-                    || self.port.has_changed(published)
+                    || self.port.has_changed_since(published)
             }
             None => !self.is_served_by_other_plane(),
         }
@@ -156,7 +159,7 @@ impl PortTable {
             vacant: Arc::default(),
             recently_removed: BTreeMap::new(),
             inherited,
-            replying: Vec::new(),
+            draining_udp: Vec::new(),
         }
     }
 
@@ -175,8 +178,8 @@ impl PortTable {
 
     /// Waits until a process has changed nf_tables, after which the caller should call
     /// [`Self::run_maintenance`]. Cancel safe.
-    pub(in crate::builtin) async fn firewall_changed(&mut self) {
-        self.opener.redirects.firewall_changed().await;
+    pub(in crate::builtin) async fn wait_for_firewall_change(&mut self) {
+        self.opener.redirects.wait_for_firewall_change().await;
     }
 
     /// Returns whether any port could not be opened and has to be retried.
@@ -191,11 +194,11 @@ impl PortTable {
         before: &Routes,
         routes: &Routes,
     ) -> Vec<PortKey> {
-        let (mut changed, mut unplaced, mut gone) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut changed, mut to_reconcile, mut gone) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (key, route) in routes.changes_since(before) {
             changed.push(key);
             match route {
-                Some(route) => unplaced.extend(self.set_route(key, route).then_some(key)),
+                Some(route) => to_reconcile.extend(self.set_route(key, route).then_some(key)),
                 None => gone.extend(self.remove_route(key).then_some(key)),
             }
             // Yield, so that applying thousands of routes does not block the requests on this
@@ -223,9 +226,9 @@ impl PortTable {
         // Routes numbered 0 are only the empty placeholder that a new proxy starts with, so they do
         // not count as the first routes.
         let is_first = !self.opener.has_synced_kernel && routes.number > 0;
-        if is_first || are_vacancies_new || !unplaced.is_empty() || !gone.is_empty() {
+        if is_first || are_vacancies_new || !to_reconcile.is_empty() || !gone.is_empty() {
             changed.extend(&gone);
-            self.reconcile_sockets(&unplaced, &gone).await;
+            self.reconcile_sockets(&to_reconcile, &gone).await;
         }
         changed
     }
@@ -310,18 +313,18 @@ impl PortTable {
                 OpenSocket::Udp(Arc::new(ServiceSocket::from_std(socket).ok()?))
             }
         };
-        let intake = match socket.local_port() == number {
-            true => Intake::Direct,
-            false => Intake::Redirected,
+        let interception = match socket.local_port() == number {
+            true => InterceptionMode::Direct,
+            false => InterceptionMode::Redirected,
         };
-        Some(Listener::start(socket, intake, port, &self.shared))
+        Some(Listener::start(socket, interception, port, &self.shared))
     }
 
     /// Opens or replaces the sockets of the `unplaced` ports to match their required interception
     /// mode, and closes the ports in `gone`.
-    async fn reconcile_sockets(&mut self, unplaced: &[PortKey], gone: &BTreeSet<PortKey>) {
+    async fn reconcile_sockets(&mut self, to_reconcile: &[PortKey], gone: &BTreeSet<PortKey>) {
         let mut replaced = Vec::new();
-        for key in unplaced {
+        for key in to_reconcile {
             replaced.extend(
                 self.reconcile_listener(*key)
                     .map(|listener| (*key, listener)),
@@ -343,13 +346,13 @@ impl PortTable {
         self.sync_steering_and_redirects();
         let mut has_steering_changed = false;
         for (key, listener) in &replaced {
-            if listener.intake == Intake::Steered {
+            if listener.interception == InterceptionMode::Steered {
                 self.opener.stop_steering(key.1);
             }
             let successor = self.entries.get(key);
             has_steering_changed |= successor.is_some_and(|entry| match entry.placement {
-                PortPlacement::External => listener.intake == Intake::Steered,
-                placement => placement.preferred_interception() == Some(Intake::Steered),
+                PortPlacement::External => listener.interception == InterceptionMode::Steered,
+                placement => placement.preferred_interception() == Some(InterceptionMode::Steered),
             });
         }
         // Wait for TCP handshakes in progress only if BPF steering has changed. Otherwise close at
@@ -372,10 +375,14 @@ impl PortTable {
             entry.state = ListenState::Failed(ListenError::published_locally(entry.port.address));
             return entry.listener.take();
         };
-        let current = entry.listener.as_ref().map(|listener| listener.intake);
+        let current = entry
+            .listener
+            .as_ref()
+            .map(|listener| listener.interception);
         // Keep an existing redirect: a new agent may not know yet that a container needs the port
         // number, and the redirect does no harm.
-        let is_harmless = (current, wanted) == (Some(Intake::Redirected), Intake::Direct);
+        let is_harmless =
+            (current, wanted) == (Some(InterceptionMode::Redirected), InterceptionMode::Direct);
         if current == Some(wanted) || is_harmless {
             entry.state = ListenState::Listening;
             return None;
@@ -405,7 +412,8 @@ impl PortTable {
         if !matches!(entry.secondary, SecondaryListener::Open(_)) {
             entry.secondary = match socket_opener::bind(key.0, address) {
                 Ok(socket) => SecondaryListener::Open(
-                    Listener::start(socket, Intake::Direct, &entry.port, &self.shared).into(),
+                    Listener::start(socket, InterceptionMode::Direct, &entry.port, &self.shared)
+                        .into(),
                 ),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => SecondaryListener::Taken,
                 Err(_) => SecondaryListener::Absent,
@@ -418,7 +426,7 @@ impl PortTable {
         let mut ports = Vec::new();
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
-                let receiver = PortTarget::Socket(listener.intake, listener.local_port);
+                let receiver = PortTarget::Socket(listener.interception, listener.local_port);
                 ports.push((*key, entry.placement, receiver));
             }
         }
@@ -440,7 +448,9 @@ impl PortTable {
         let fault = self.opener.redirects.failure_reason();
         for entry in self.entries.values_mut() {
             let listener = entry.listener.as_ref();
-            if listener.is_some_and(|listener| listener.intake == Intake::Redirected) {
+            if listener
+                .is_some_and(|listener| listener.interception == InterceptionMode::Redirected)
+            {
                 entry.state = match &fault {
                     Some(fault) => {
                         ListenState::Failed(ListenError::not_redirected(entry.port.address, fault))
@@ -459,7 +469,8 @@ impl PortTable {
     pub(in crate::builtin) async fn hand_over(&mut self) -> ListeningSockets {
         let mut listeners = ListeningSockets::default();
         for ((_, number), entry) in &mut self.entries {
-            let is_direct = |listener: &mut Listener| listener.intake == Intake::Direct;
+            let is_direct =
+                |listener: &mut Listener| listener.interception == InterceptionMode::Direct;
             if let Some(mut listener) = entry.listener.take_if(is_direct) {
                 // Stop accepting. The next proxy serves the clients in the socket's listen queue.
                 listener.pause().await;
@@ -473,7 +484,7 @@ impl PortTable {
                         listeners
                             .udp
                             .extend(socket.try_clone().map(|socket| (*number, socket)));
-                        self.replying.push((entry.port.clone(), socket));
+                        self.draining_udp.push((entry.port.clone(), socket));
                     }
                 }
             } else if let Some(socket) = entry.udp_socket() {
@@ -500,14 +511,14 @@ impl PortTable {
             let replying = entry
                 .udp_socket()
                 .map(|socket| (entry.port.clone(), socket.clone()));
-            self.replying.extend(replying);
+            self.draining_udp.extend(replying);
             listeners.extend(entry.secondary.take());
             listeners.extend(entry.listener);
             ports.push(entry.port);
         }
         if listeners
             .iter()
-            .any(|listener| listener.intake != Intake::Direct)
+            .any(|listener| listener.interception != InterceptionMode::Direct)
         {
             tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
         }
@@ -520,7 +531,7 @@ impl PortTable {
     /// Closes the UDP sockets whose last session has ended, so that a container can publish their
     /// port numbers.
     pub(in crate::builtin) fn close_unused_udp_sockets(&mut self) {
-        self.replying
+        self.draining_udp
             .retain(|(port, _)| port.counts.open.load(Relaxed) > 0);
     }
 

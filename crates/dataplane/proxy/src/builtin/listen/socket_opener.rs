@@ -12,7 +12,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{Intake, PortKey, PortPlacement};
+use routes::{InterceptionMode, PortKey, PortPlacement};
 use tracing::{debug, warn};
 
 use super::listener::{self, LISTEN_BACKLOG, OpenSocket};
@@ -50,7 +50,7 @@ enum SteeringState {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PortTarget {
     /// Deliver to the socket with this interception mode and local port number.
-    Socket(Intake, u16),
+    Socket(InterceptionMode, u16),
     /// There is no socket to deliver to, because the port's service has no instance.
     Vacant,
 }
@@ -66,9 +66,12 @@ impl SocketOpener {
     }
 
     /// Returns the interception mode for a port; `None` if it gets no socket.
-    pub(super) fn interception_mode(&mut self, placement: PortPlacement) -> Option<Intake> {
+    pub(super) fn interception_mode(
+        &mut self,
+        placement: PortPlacement,
+    ) -> Option<InterceptionMode> {
         match placement.preferred_interception() {
-            Some(Intake::Steered) if self.get_or_attach_steering().is_none() => {
+            Some(InterceptionMode::Steered) if self.get_or_attach_steering().is_none() => {
                 placement.fallback_interception()
             }
             preferred => preferred,
@@ -80,19 +83,19 @@ impl SocketOpener {
     pub(super) fn open(
         &mut self,
         port: PortKey,
-        intake: Intake,
+        interception: InterceptionMode,
     ) -> Result<OpenSocket, ListenError> {
         let (protocol, number) = port;
-        let opened = match intake {
-            Intake::Direct => self.bind(protocol, number),
-            Intake::Redirected => {
+        let opened = match interception {
+            InterceptionMode::Direct => self.bind(protocol, number),
+            InterceptionMode::Redirected => {
                 // Prefer the port number of the previous redirect target: conntrack entries of
                 // existing UDP senders still point to it.
                 let former = self.redirects.last_target(port).unwrap_or(0);
                 self.bind(protocol, former)
                     .or_else(|_| self.bind(protocol, 0))
             }
-            Intake::Steered => match self.get_or_attach_steering() {
+            InterceptionMode::Steered => match self.get_or_attach_steering() {
                 Some(steering) => steering
                     .listen(number, LISTEN_BACKLOG)
                     .map(Arc::new)
@@ -123,30 +126,32 @@ impl SocketOpener {
             let target = match receiver {
                 // Redirecting the port to itself keeps Docker's DNAT for a published port from
                 // taking the connections.
-                PortTarget::Socket(Intake::Steered, _) => {
+                PortTarget::Socket(InterceptionMode::Steered, _) => {
                     steered.insert(port.1);
                     port.1
                 }
-                PortTarget::Socket(Intake::Redirected, number) => {
+                PortTarget::Socket(InterceptionMode::Redirected, number) => {
                     needs_table = true;
                     number
                 }
                 // Keep a directly bound UDP port in the targets, so that conntrack entries from an
                 // earlier redirect get cleaned up.
-                PortTarget::Socket(Intake::Direct, number) if port.0 == Protocol::Udp => number,
-                PortTarget::Socket(Intake::Direct, _) => continue,
+                PortTarget::Socket(InterceptionMode::Direct, number) if port.0 == Protocol::Udp => {
+                    number
+                }
+                PortTarget::Socket(InterceptionMode::Direct, _) => continue,
                 PortTarget::Vacant => match self.interception_mode(placement) {
-                    Some(Intake::Steered) => {
+                    Some(InterceptionMode::Steered) => {
                         steered.insert(port.1);
                         refused.insert(port.1);
                         port.1
                     }
-                    Some(Intake::Redirected) => REFUSE_REDIRECT_PORT,
-                    Some(Intake::Direct) | None => continue,
+                    Some(InterceptionMode::Redirected) => REFUSE_REDIRECT_PORT,
+                    Some(InterceptionMode::Direct) | None => continue,
                 },
             };
             targets.insert(port, target);
-            needs_table |= placement.fallback_interception() == Some(Intake::Redirected);
+            needs_table |= placement.fallback_interception() == Some(InterceptionMode::Redirected);
         }
         if let SteeringState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
@@ -221,18 +226,21 @@ mod tests {
         let mut opener = SocketOpener::new([127, 0, 0, 1].into(), 0);
         opener.detach_steering();
         for (placement, expected) in [
-            (PortPlacement::default(), Some(Intake::Direct)),
-            (PortPlacement::builtin(Intake::Direct), Some(Intake::Direct)),
+            (PortPlacement::default(), Some(InterceptionMode::Direct)),
             (
-                PortPlacement::builtin(Intake::Redirected),
-                Some(Intake::Redirected),
+                PortPlacement::builtin(InterceptionMode::Direct),
+                Some(InterceptionMode::Direct),
+            ),
+            (
+                PortPlacement::builtin(InterceptionMode::Redirected),
+                Some(InterceptionMode::Redirected),
             ),
             (PortPlacement::Unserved, None),
             (PortPlacement::External, None),
         ] {
             assert_eq!(opener.interception_mode(placement), expected);
             assert_eq!(
-                opener.interception_mode(placement.with_steering()),
+                opener.interception_mode(placement.with_bpf_steering()),
                 expected
             );
         }

@@ -34,7 +34,7 @@ enum CallStage {
     Overdue,
     /// The response has begun, but the call may still fail.
     Answered,
-    Over,
+    Finished,
 }
 
 /// Time at which a client gives up, as far as its request shows.
@@ -84,17 +84,17 @@ impl<'a> CallTracker<'a> {
         }
     }
 
-    /// Returns the time at which to call [`Self::set_overdue`]; `None` if that call is not needed.
+    /// Returns the time at which to call [`Self::mark_overdue`]; `None` if that call is not needed.
     pub(in crate::builtin) fn overdue_at(&self) -> Option<Instant> {
         let is_expected =
             self.stage == CallStage::Waiting && self.deadline != ClientDeadline::Never;
         is_expected.then(|| self.started + RESPONSE_OVERDUE_AFTER)
     }
 
-    pub(in crate::builtin) fn set_overdue(&mut self) {
+    pub(in crate::builtin) fn mark_overdue(&mut self) {
         self.stage = CallStage::Overdue;
         for meter in self.meters() {
-            meter.add_overdue(self.started);
+            meter.add_overdue_request(self.started);
         }
     }
 
@@ -114,13 +114,13 @@ impl<'a> CallTracker<'a> {
                 meter.count_error();
             }
         }
-        self.stage = CallStage::Over;
+        self.stage = CallStage::Finished;
     }
 
     /// Ends the call. It counts as a success unless an error was already recorded.
     pub(in crate::builtin) fn finish(&mut self) {
         self.clear_overdue();
-        self.stage = CallStage::Over;
+        self.stage = CallStage::Finished;
     }
 
     /// Records the response time, if the client was still waiting.
@@ -145,7 +145,7 @@ impl<'a> CallTracker<'a> {
         if self.stage == CallStage::Overdue {
             self.stage = CallStage::Waiting;
             for meter in self.meters() {
-                meter.remove_overdue(self.started);
+                meter.remove_overdue_request(self.started);
             }
         }
     }

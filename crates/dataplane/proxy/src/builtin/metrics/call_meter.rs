@@ -50,11 +50,11 @@ impl CallMeter {
         self.latency.get_or_init(Box::default).record(time);
     }
 
-    pub(in crate::builtin) fn add_overdue(&self, started: Instant) {
+    pub(in crate::builtin) fn add_overdue_request(&self, started: Instant) {
         *lock(&self.overdue).entry(started).or_default() += 1;
     }
 
-    pub(in crate::builtin) fn remove_overdue(&self, started: Instant) {
+    pub(in crate::builtin) fn remove_overdue_request(&self, started: Instant) {
         let mut overdue = lock(&self.overdue);
         match overdue.get_mut(&started) {
             Some(count) if *count > 1 => *count -= 1,

@@ -18,9 +18,9 @@ pub(in crate::builtin) struct RequestMetrics {
 
 impl RequestMetrics {
     /// Counts a response by its status class, and records the time `after` which its head arrived.
-    pub(in crate::builtin) fn record_response(&self, status: u16, after: Duration) {
+    pub(in crate::builtin) fn record_response(&self, status: u16, latency: Duration) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
-        let micros = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| *bound < micros);
         self.classes[class].fetch_add(1, Relaxed);
         self.buckets[bucket].fetch_add(1, Relaxed);

@@ -65,7 +65,7 @@ struct RouteInfo {
     /// Endpoints that are ignored because they point back at this listener.
     self_endpoints: BTreeSet<SocketAddr>,
     /// When the port lost its route; `None` while it has one.
-    vacant: Option<Instant>,
+    vacant_since: Option<Instant>,
 }
 
 impl ServedPort {
@@ -155,12 +155,12 @@ impl ServedPort {
                 own.insert(endpoint.address);
             } else {
                 let destination = Destination {
-                    residence: residences[&endpoint.address],
+                    address_ownership: residences[&endpoint.address],
                     ..endpoint.destination()
                 };
                 let weight = weights.entry(destination).or_default();
                 *weight = wanted.max(*weight);
-                if endpoint.residence == destination.residence
+                if endpoint.residence == destination.address_ownership
                     || !holders.contains_key(&destination)
                 {
                     holders.insert(destination, endpoint);
@@ -204,7 +204,7 @@ impl ServedPort {
                 // Ignore primary/standby roles for a local container. Their only effect here is to
                 // delay connections after a network outage, and a local container is unaffected by
                 // outages.
-                let has_roles = has_roles && upstream.destination.residence.is_none();
+                let has_roles = has_roles && upstream.destination.address_ownership.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
                     .reachability
@@ -228,19 +228,19 @@ impl ServedPort {
             service: route.service.clone(),
             mode: route.mode,
             self_endpoints: own,
-            vacant: None,
+            vacant_since: None,
         };
     }
 
     /// Removes all endpoints, and records when the port lost its route.
     pub(super) fn remove_route(&self, now: Instant) {
         self.pool.replace_endpoints(&BTreeMap::new());
-        lock(&self.route_info).vacant.get_or_insert(now);
+        lock(&self.route_info).vacant_since.get_or_insert(now);
     }
 
     /// Returns when the port lost its route; `None` while it has one.
     pub(super) fn vacant_since(&self) -> Option<Instant> {
-        lock(&self.route_info).vacant
+        lock(&self.route_info).vacant_since
     }
 
     pub(super) fn mode(&self) -> ProxyMode {
@@ -269,7 +269,7 @@ impl ServedPort {
 
     /// Returns whether the port's counters or ejections may have changed since the status
     /// `published`. Route changes are not checked.
-    pub(super) fn has_changed(&self, published: &PortStatus) -> bool {
+    pub(super) fn has_changed_since(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;
         published.connections_open > 0

@@ -69,7 +69,7 @@ impl ScrapeServer {
             sys::task::spawn_tracked(&server.shared.connections, async move {
                 let served = tokio::select! {
                     served = timeout(SCRAPE_TIME_MAX, own.serve(&client)) => matches!(served, Ok(Ok(()))),
-                    () = own.shared.cut_off.cancelled() => false,
+                    () = own.shared.force_close.cancelled() => false,
                 };
                 if !served {
                     // Reset the connection, so that a truncated response does not look complete.
@@ -116,8 +116,8 @@ impl ScrapeServer {
     /// Connects to a target without the endpoint pool: a scrape is not counted as a call, and its
     /// failure ejects no endpoint.
     async fn connect(&self, target: &ScrapeTarget) -> io::Result<ProxyStream> {
-        let no_way = || io::Error::other("its host is dead, or has no tunnel");
-        let destination = target.destination().ok_or_else(no_way)?;
+        let no_route = || io::Error::other("its host is dead, or has no tunnel");
+        let destination = target.destination().ok_or_else(no_route)?;
         let (shared, connect_timeout) = (&self.shared, self.shared.limits.connect_timeout_last);
         Ok(match destination.tunnel {
             Some(tunnel) => {

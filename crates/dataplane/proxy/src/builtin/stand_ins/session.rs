@@ -31,7 +31,7 @@ use super::{
     services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{ACCEPT_WAIT_MAX, InstanceAvailability},
+    client_wait::{ACCEPT_QUEUE_WAIT_MAX, InstanceAvailability},
     listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
     metrics::refusals::RefusedConnections,
     proxy_state::ProxyState,
@@ -87,23 +87,23 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     let hello = stop.run_until_cancelled(timeout(HELLO_TIMEOUT, receive_hello(&channel)));
-    let Some(Ok(Some(greeting))) = hello.await else {
+    let Some(Ok(Some(hello_message))) = hello.await else {
         return;
     };
-    let service = services.register(greeting.service, greeting.partners);
+    let service = services.register(hello_message.service, hello_message.partners);
     let mut session = StandInSession {
         channel,
         connection_group: ConnectionGroup::new(service.interruption.clone()),
         service,
         shared,
-        can_close: greeting.can_close,
+        can_close: hello_message.can_close,
         ports: Vec::new(),
         scrape_port: (Protocol::Tcp, 0),
         scrape_server: None,
         failed: Vec::new(),
     };
     let outcome = stop
-        .run_until_cancelled(session.follow_route_updates(&greeting.ports))
+        .run_until_cancelled(session.follow_route_updates(&hello_message.ports))
         .await;
     session.stop_scrape_server().await;
     if let Some(Err(error)) = &outcome {
@@ -138,10 +138,10 @@ pub(super) async fn serve(
         if session.can_close {
             // Open connections stay with this proxy, so it must still notice when the stand-in
             // exits.
-            let (channel, tether) = (session.channel, session.connection_group);
+            let (channel, connections) = (session.channel, session.connection_group);
             sys::task::spawn(async move {
                 channel.shut_down_and_wait().await;
-                tether.close_after(Duration::ZERO).await;
+                connections.close_after(Duration::ZERO).await;
             });
         }
     }
@@ -222,10 +222,10 @@ impl StandInSession {
                 self.ports.iter_mut().for_each(StandInPort::delay_connects);
             }
             if let Some(refusals) = &refusals {
-                crate::lock(refusals).set_refusing(self.fails_all_clients(&service, &routes));
+                crate::lock(refusals).set_refusing(self.refuses_all_clients(&service, &routes));
             }
             wait_end = (service.availability == Availability::Down)
-                .then(|| wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
+                .then(|| wait_end.unwrap_or(now + ACCEPT_QUEUE_WAIT_MAX));
             // Send `Routed` if the service has an instance, or `Down` once the wait has timed out.
             // Otherwise the stand-in keeps its current health status.
             let verdict = match service.availability {
@@ -250,7 +250,7 @@ impl StandInSession {
 
     /// Returns whether the stand-in refuses all clients because the service is down, and no other
     /// service of that name can take them.
-    fn fails_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
+    fn refuses_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
         service.availability == Availability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
             && !self.service.any_service_sharing_name(routes, &|other| {
@@ -283,7 +283,7 @@ impl StandInSession {
                 || self
                     .ports
                     .iter()
-                    .any(|lent| lent.key == (Protocol::Tcp, number))
+                    .any(|open| open.key == (Protocol::Tcp, number))
         });
         let before = std::mem::replace(&mut self.scrape_port, (Protocol::Tcp, number));
         if before != self.scrape_port && self.stop_scrape_server().await && self.can_close {
@@ -348,7 +348,7 @@ impl StandInSession {
     /// Requests the socket of a port from the stand-in, unless that was done before.
     async fn request_socket(&mut self, port: PortKey) -> io::Result<()> {
         let is_known = self.failed.contains(&port)
-            || self.ports.iter().any(|lent| lent.key == port)
+            || self.ports.iter().any(|open| open.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
         // Use `>` rather than `>=`: a stand-in that is at its port limit is still asked for the
         // port, so that its rejection gets logged.
@@ -408,14 +408,14 @@ impl StandInPort {
     async fn apply_availability(&mut self, service: &NamedService, now: Instant) {
         let is_served = service.serves(self.key);
         let is_down = !is_served && service.availability != Availability::Starting;
-        self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
-        let outlook = match self.wait_end {
+        self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + ACCEPT_QUEUE_WAIT_MAX));
+        let availability = match self.wait_end {
             _ if is_served => InstanceAvailability::Routed,
             Some(end) if end <= now => InstanceAvailability::None,
             _ => InstanceAvailability::Expected,
         };
-        self.served.availability_tx.send_replace(outlook);
-        match outlook {
+        self.served.availability_tx.send_replace(availability);
+        match availability {
             InstanceAvailability::Expected => self.listener.pause().await,
             InstanceAvailability::Routed | InstanceAvailability::None => self.listener.resume(),
         }

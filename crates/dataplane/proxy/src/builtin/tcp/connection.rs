@@ -51,7 +51,11 @@ pub(in crate::builtin) struct Caller {
 impl Caller {
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since the connection was accepted.
-    pub(in crate::builtin) fn may_proceed(self, port: &ServedPort, shared: &ProxyState) -> bool {
+    pub(in crate::builtin) fn passes_access_check(
+        self,
+        port: &ServedPort,
+        shared: &ProxyState,
+    ) -> bool {
         let origin = ClientAddress {
             address: self.address,
             arrival: None,
@@ -66,7 +70,7 @@ pub(in crate::builtin) fn admit_private_client(
     port: &ServedPort,
     shared: &ProxyState,
 ) -> bool {
-    if origin.is_obviously_local(port.address.ip()) {
+    if origin.is_local_by_address(port.address.ip()) {
         return true;
     }
     let host = *lock(&shared.host);
@@ -95,7 +99,7 @@ pub(in crate::builtin) struct ConnectFailure {
 pub(in crate::builtin) async fn serve_tcp(
     client: TcpStream,
     caller: Caller,
-    early: &[u8],
+    already_read: &[u8],
     port: &ServedPort,
     meter: &CallMeter,
     shared: &ProxyState,
@@ -116,7 +120,7 @@ pub(in crate::builtin) async fn serve_tcp(
     let connected = tokio::select! {
         biased;
         connected = connecting => connected,
-        () = shared.cut_off.cancelled() => Err(ConnectFailure { last_tried: None }),
+        () = shared.force_close.cancelled() => Err(ConnectFailure { last_tried: None }),
     };
     let (endpoint, selected) = match connected {
         Ok(connected) => connected,
@@ -131,7 +135,7 @@ pub(in crate::builtin) async fn serve_tcp(
         CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
     set_socket_options(&client, None);
     // Ignore a write error: the relay below hits the same error and handles it.
-    let _ = endpoint.socket().write(early).await;
+    let _ = endpoint.socket().write(already_read).await;
     relay(client, endpoint, &selected, call, port, shared).await;
 }
 
@@ -146,9 +150,9 @@ pub(in crate::builtin) async fn relay(
 ) {
     let ended = tokio::select! {
         biased;
-        () = shared.close_signals.wait_for_connection_close(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
+        () = shared.close_signals.wait_until_must_close(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
         ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
-        () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
+        () = shared.force_close.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
     if let Err(error) = ended {
         tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
@@ -181,7 +185,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     {
         // Check access after each selection, so that no retry reaches an instance that has become
         // private meanwhile.
-        if !caller.may_proceed(port, shared) {
+        if !caller.passes_access_check(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }
         let is_unanswered = match dial_endpoint(&selected, port, shared, None).await {
@@ -190,8 +194,10 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
         };
         tried.push(selected.destination());
         if is_unanswered {
-            let decision =
-                wait.decide_retry(RetryableFailure::SilentHost(&selected), Instant::now());
+            let decision = wait.decide_retry(
+                RetryableFailure::UnresponsiveHost(&selected),
+                Instant::now(),
+            );
             if decision.wait(&port.availability_tx).await {
                 tried.clear();
                 start = Instant::now();
@@ -211,16 +217,16 @@ pub(in crate::builtin) async fn dial_endpoint(
     selected: &SelectedEndpoint,
     port: &ServedPort,
     shared: &ProxyState,
-    unheard_max: Option<Duration>,
+    user_timeout: Option<Duration>,
 ) -> io::Result<ProxyStream> {
     let limits = &shared.limits;
     let destination = selected.destination();
     let address = destination.address;
     let connect_timeout = selected.connect_timeout(limits);
-    let silence = &selected.upstream().reachability;
+    let reachability = &selected.upstream().reachability;
     let began = Instant::now();
-    let was_untried = silence.is_untried();
-    fail_if_host_unresponsive(silence, began)?;
+    let was_untried = reachability.is_untried();
+    fail_if_host_unresponsive(reachability, began)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
@@ -254,9 +260,9 @@ pub(in crate::builtin) async fn dial_endpoint(
     // Treat a slow connect as a network outage if the endpoint is also new or has left the routes:
     // this host was then probably partitioned. A slow connect alone may be just one lost packet.
     if now - began >= SLOW_CONNECT_THRESHOLD && (was_untried || selected.upstream().is_retired()) {
-        silence.record_connect_result(false, now);
+        reachability.record_connect_result(false, now);
     }
-    silence.record_connect_result(!attempt.as_ref().is_err_and(is_host_unreachable), now);
+    reachability.record_connect_result(!attempt.as_ref().is_err_and(is_host_unreachable), now);
     let stream = match attempt {
         Ok(stream) => stream,
         Err(error) => {
@@ -266,15 +272,15 @@ pub(in crate::builtin) async fn dial_endpoint(
     };
     // Check again: during the connect, the routes may have declared the host unresponsive, or it
     // may have just come back and not be ready for clients yet.
-    fail_if_host_unresponsive(silence, now)?;
+    fail_if_host_unresponsive(reachability, now)?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(now);
-    stream.set_options(unheard_max);
+    stream.set_options(user_timeout);
     Ok(stream)
 }
 
-fn fail_if_host_unresponsive(silence: &Reachability, now: Instant) -> io::Result<()> {
-    match silence.allows_connect(now) {
+fn fail_if_host_unresponsive(reachability: &Reachability, now: Instant) -> io::Result<()> {
+    match reachability.allows_connect(now) {
         true => Ok(()),
         false => Err(io::ErrorKind::HostUnreachable.into()),
     }
@@ -306,7 +312,8 @@ pub(in crate::builtin) async fn connect_directly(
         .await?;
     // Check again that the container still has its IP address. It may have exited during the
     // connect, and another container may have accepted the connection.
-    if let Err(error) = address_ownership::verify_ownership(instance.destination.residence, &stream)
+    if let Err(error) =
+        address_ownership::verify_ownership(instance.destination.address_ownership, &stream)
     {
         Socket::Tcp(&stream).reset_on_close();
         return Err(error);
@@ -317,7 +324,9 @@ pub(in crate::builtin) async fn connect_directly(
 /// Creates a socket for a direct connection. Returns it with the address to connect it to.
 fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSocket, SocketAddr)> {
     let Destination {
-        address, residence, ..
+        address,
+        address_ownership: residence,
+        ..
     } = instance.destination;
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
     // Check that the container still has its address before connecting. That avoids a timeout on an

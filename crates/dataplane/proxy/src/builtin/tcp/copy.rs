@@ -36,7 +36,7 @@ use crate::builtin::{
 const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for an endpoint to respond or close after its client has given up. If it does neither, the
 /// call counts as failed.
-const ENDPOINT_REACTION_TIMEOUT: Duration = Duration::from_secs(1);
+const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
 /// [`BYTES_PER_SYSCALL_MAX`]. There is one buffer per thread.
@@ -98,14 +98,14 @@ impl From<CopyError> for io::Error {
 /// Tracks how long a client has been waiting for the endpoint. The wait starts when the client
 /// sends data, and ends when the endpoint does. Only one task uses this type; it is atomic so that
 /// the task can move between threads.
-struct ResponseWait {
+struct ResponseWaitTimer {
     connected: Instant,
     /// Start of the wait, in milliseconds after `connected`. Initially 0, since the endpoint may
     /// have to speak first.
     since_millis: AtomicU64,
 }
 
-impl ResponseWait {
+impl ResponseWaitTimer {
     const NOT_WAITING: u64 = u64::MAX;
 
     fn new() -> Self {
@@ -148,7 +148,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
     mut call: Option<&mut CallTracker<'_>>,
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters(counts, upstream);
-    let (is_broken, wait) = (AtomicBool::new(false), ResponseWait::new());
+    let (is_broken, wait) = (AtomicBool::new(false), ResponseWaitTimer::new());
     let mut up = pin!(copy_one_way(client, endpoint, &is_broken, |count| {
         to_endpoint.add(count);
         wait.begin();
@@ -172,14 +172,14 @@ pub(in crate::builtin) async fn copy_bidirectional(
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
-                    fail_call_if(wait.exceeds(ENDPOINT_REACTION_TIMEOUT), &mut call);
+                    fail_call_if(wait.exceeds(ENDPOINT_CLOSE_TIMEOUT), &mut call);
                     Err(error)
                 }
                 Ok(()) => {
                     if call.is_some() && wait.exceeds(EARLY_HALF_CLOSE_WINDOW) {
-                        match Box::pin(timeout(ENDPOINT_REACTION_TIMEOUT, &mut down)).await {
+                        match Box::pin(timeout(ENDPOINT_CLOSE_TIMEOUT, &mut down)).await {
                             Ok(received) => return received,
-                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_REACTION_TIMEOUT), &mut call),
+                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_CLOSE_TIMEOUT), &mut call),
                         }
                     }
                     down.await
@@ -224,10 +224,10 @@ async fn copy_one_way(
     from: Socket<'_>,
     to: Socket<'_>,
     is_broken: &AtomicBool,
-    moved: impl Fn(usize),
+    on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
     let mut left = u64::MAX;
-    copy_up_to(from, to, &mut left, moved).await?;
+    copy_up_to(from, to, &mut left, on_copied).await?;
     if !is_broken.load(Relaxed) {
         to.shutdown().await.map_err(CopyError::To)?;
     }
@@ -243,26 +243,27 @@ pub(in crate::builtin) async fn copy_up_to(
     from: Socket<'_>,
     to: Socket<'_>,
     left: &mut u64,
-    moved: impl Fn(usize),
+    on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
         (Socket::Tcp(_), Socket::Tcp(_)) => CHUNK_BYTES,
         _ => BYTES_PER_SYSCALL_MAX,
     };
     while *left > 0 {
-        let room = usize::try_from(*left).map_or(chunk_bytes, |left| left.min(chunk_bytes));
+        let read_limit = usize::try_from(*left).map_or(chunk_bytes, |left| left.min(chunk_bytes));
         let step = poll_fn(|cx| {
-            COPY_BUFFER
-                .with_borrow_mut(|chunk| poll_copy_chunk(cx, from, to, &mut chunk[..room], left))
+            COPY_BUFFER.with_borrow_mut(|chunk| {
+                poll_copy_chunk(cx, from, to, &mut chunk[..read_limit], left)
+            })
         });
         let (count @ 1.., rest) = step.await? else {
             break;
         };
         to.write(&rest).await.map_err(CopyError::To)?;
-        moved(count);
+        on_copied(count);
         #[cfg(target_os = "linux")]
         if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
-            splice::splice_while_ready(from, to, left, &moved).await?;
+            splice::splice_while_ready(from, to, left, &on_copied).await?;
         }
         // Yield to the thread's other connections, since two fast sockets may never return
         // `Pending`.

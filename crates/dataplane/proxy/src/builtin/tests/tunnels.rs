@@ -16,7 +16,7 @@ use super::{
     http::{GET, assert_status, early_responses::ACCEPTED, ok, post, read_head},
     *,
 };
-use crate::{builtin::plane::IN_AGENT_DESCRIPTORS_DIVISOR, test_data};
+use crate::{builtin::plane::IN_AGENT_FD_SHARE_DIVISOR, test_data};
 use sys::process::descriptors;
 
 /// A proxy that accepts tunnels.
@@ -540,7 +540,7 @@ async fn unfinished_handshakes_lock_no_host_out() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
     let mut strangers = Vec::new();
     for _ in 0..limits::client_capacity::handshakes_max(
-        descriptors::open_files_limit() / IN_AGENT_DESCRIPTORS_DIVISOR,
+        descriptors::open_files_limit() / IN_AGENT_FD_SHARE_DIVISOR,
     ) {
         let mut stranger = TcpStream::connect(pair.far.gossip).await.unwrap();
         stranger.write_all(&[0x16]).await.unwrap();

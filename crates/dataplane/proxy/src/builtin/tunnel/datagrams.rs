@@ -89,7 +89,7 @@ impl TunnelUdpSession {
         connect_timeout: Duration,
         refused: &CancellationToken,
         tunnels: &Arc<Tunnels>,
-        unheard_max: Duration,
+        user_timeout: Duration,
     ) -> Self {
         let (replies_tx, replies_rx) = mpsc::channel(QUEUED_REPLIES_MAX);
         let handle = SessionHandle {
@@ -120,7 +120,7 @@ impl TunnelUdpSession {
                 tag,
                 connect_timeout,
                 tunnels.clone(),
-                unheard_max,
+                user_timeout,
             ));
             (0, carrier)
         });
@@ -165,12 +165,12 @@ impl DatagramStream {
         tag: u64,
         connect_timeout: Duration,
         tunnels: Arc<Tunnels>,
-        unheard_max: Duration,
+        user_timeout: Duration,
     ) {
         let carrying = async {
             let stream = tunnels.open_stream(address, tag, connect_timeout).await?;
             let channel = stream.channel();
-            set_socket_options(channel.tcp_for_options(), Some(unheard_max));
+            set_socket_options(channel.tcp_for_options(), Some(user_timeout));
             let deliver = |number, reply: Option<&[u8]>| {
                 self.is_retired.store(channel.is_retired(), Relaxed);
                 let mut sessions = lock(&self.sessions);

@@ -22,7 +22,7 @@ use crate::builtin::{
         scripted_peer::{self, ScriptedPeer},
     },
     link::Socket,
-    nonblocking::is_blocked,
+    nonblocking::is_would_block,
 };
 
 /// Maximum length of the plain text in a TLS record.
@@ -37,7 +37,7 @@ static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
 struct DecodedStreams {
     complete: Vec<Vec<u8>>,
     /// Data of the last stream, if the input ends before that stream does.
-    broken: Vec<u8>,
+    unfinished: Vec<u8>,
     is_last: bool,
     asks_acknowledgement: bool,
 }
@@ -51,7 +51,7 @@ struct Peer<'a> {
 }
 
 pub(in crate::builtin) async fn run(input: &FuzzInput) {
-    let [damage, place, record, room] = input.choices;
+    let [damage, record_index, record, buffer_size] = input.choices;
     let (near, far) = scripted_peer::connection();
     let (mut peer, channel) = Peer::connect(near, &far).await;
 
@@ -63,11 +63,11 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
             .chunks(record_bytes)
             .map(|plain| peer.encrypt(plain)),
     );
-    let intact = damage_record(&mut records, damage, place);
+    let intact = damage_record(&mut records, damage, record_index);
     let encrypted = records.concat();
 
-    let mut wire = ScriptedPeer::new(&far, input.pieces(&encrypted));
-    let mut buffer = vec![0; (usize::from(room) + 1) * scale];
+    let mut wire = ScriptedPeer::new(&far, input.split_into_pieces(&encrypted));
+    let mut buffer = vec![0; (usize::from(buffer_size) + 1) * scale];
     let contents = echo(&channel, &mut wire, &mut peer, &mut buffer).await;
 
     let expected = decode(&input.text[..input.text.len().min(intact * record_bytes)]);
@@ -78,8 +78,8 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
         assert!(expected.complete.starts_with(&contents.complete));
         let next = expected.complete.get(contents.complete.len());
         assert!(
-            next.unwrap_or(&expected.broken)
-                .starts_with(&contents.broken)
+            next.unwrap_or(&expected.unfinished)
+                .starts_with(&contents.unfinished)
         );
     }
     assert_eq!(decode(&peer.received).complete, contents.complete);
@@ -89,8 +89,8 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
 }
 
 /// Damages one record, or none. Returns the number of records before the first damaged one.
-fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
-    let number = usize::from(place);
+fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, record_index: u8) -> usize {
+    let number = usize::from(record_index);
     let Some(record) = records.get_mut(number) else {
         return records.len();
     };
@@ -118,14 +118,17 @@ async fn echo(
     buffer: &mut [u8],
 ) -> DecodedStreams {
     let (socket, mut contents) = (Socket::Tunnel(channel), DecodedStreams::default());
-    while let Ok(count) = wire.feed(|cx| socket.poll_read(cx, buffer)).await {
-        contents.broken.extend_from_slice(&buffer[..count]);
+    while let Ok(count) = wire
+        .feed_until_ready(|cx| socket.poll_read(cx, buffer))
+        .await
+    {
+        contents.unfinished.extend_from_slice(&buffer[..count]);
         if count > 0 {
             continue;
         }
         let mut sent = 0;
         let sending = poll_fn(|cx| {
-            let polled = socket.poll_write_all(cx, &contents.broken, &mut sent);
+            let polled = socket.poll_write_all(cx, &contents.unfinished, &mut sent);
             peer.receive();
             polled
         });
@@ -133,10 +136,12 @@ async fn echo(
         let finishing = poll_fn(|cx| channel.poll_finish(cx));
         finishing.await.expect("both sides have ended the stream");
         peer.receive();
-        contents.complete.push(std::mem::take(&mut contents.broken));
+        contents
+            .complete
+            .push(std::mem::take(&mut contents.unfinished));
     }
     contents.is_last = channel.is_retired();
-    contents.asks_acknowledgement = channel.take_acknowledgement_request();
+    contents.asks_acknowledgement = channel.take_quick_ack_request();
     contents
 }
 
@@ -147,10 +152,12 @@ fn decode(mut plain: &[u8]) -> DecodedStreams {
     while let Some((&header, rest)) = plain.split_first_chunk() {
         plain = rest;
         match u32::from_be_bytes(header) {
-            0 => contents.complete.push(std::mem::take(&mut contents.broken)),
+            0 => contents
+                .complete
+                .push(std::mem::take(&mut contents.unfinished)),
             length @ 1..=0x1_0000 => {
                 let (data, rest) = plain.split_at(plain.len().min(length as usize));
-                contents.broken.extend_from_slice(data);
+                contents.unfinished.extend_from_slice(data);
                 plain = rest;
             }
             0xffff_fffe => contents.asks_acknowledgement = true,
@@ -185,16 +192,19 @@ impl<'a> Peer<'a> {
         let tls = KEYRING.new_client_connections().next().and_then(Result::ok);
         let mut tls = tls.expect("a client");
         tls.set_buffer_limit(None);
-        let greeting = async {
+        let handshake = async {
             while tls.is_handshaking() || tls.wants_write() {
                 let progress = tls.complete_io(&mut socket);
-                assert!(progress.is_ok() || is_blocked(&progress), "{progress:?}");
+                assert!(
+                    progress.is_ok() || is_would_block(&progress),
+                    "{progress:?}"
+                );
                 tokio::task::yield_now().await;
             }
         };
         let server = KEYRING.new_server_connection().expect("a server");
         let accepting = TlsChannel::establish(near, server, ([127, 0, 0, 1], 0).into());
-        let ((), channel) = tokio::join!(greeting, accepting);
+        let ((), channel) = tokio::join!(handshake, accepting);
         let received = Vec::new();
         (
             Self {
@@ -219,7 +229,7 @@ impl<'a> Peer<'a> {
         while let Ok(1..) = self.tls.read_tls(&mut self.socket) {
             self.tls.process_new_packets().expect("intact records");
             let read = self.tls.reader().read_to_end(&mut self.received);
-            assert!(is_blocked(&read), "{read:?}");
+            assert!(is_would_block(&read), "{read:?}");
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{builtin::socket_options::set_socket_options, lock};
 const CONNECTION_RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's pooled connection. It is shorter than the TCP keep-alive time, so
 /// idle connections send no probes.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
+const GUEST_IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
 /// Returns the access rights of the guest with this key, unless its invitation has expired. The
 /// proxy checks the expiry itself, since the agent may be down when the invitation expires.
@@ -72,7 +72,7 @@ impl GuestTunnels {
     /// leave hundreds of them.
     pub fn close_long_idle_connections(&self) {
         for pool in lock(&self.0.pools).values() {
-            pool.close_older_than(IDLE_TIME_MAX);
+            pool.close_older_than(GUEST_IDLE_TIME_MAX);
         }
     }
 
@@ -83,18 +83,18 @@ impl GuestTunnels {
         for channel in &channels {
             channel.mark_not_reusable();
             let own = channel.tcp().local_addr();
-            if own.is_ok_and(|own| bind_address::is_present(own.ip())) {
+            if own.is_ok_and(|own| bind_address::host_has_address(own.ip())) {
                 set_socket_options(channel.tcp(), Some(CONNECTION_RECHECK_TIMEOUT));
             } else {
                 channel.force_close();
             }
         }
-        let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
+        let rechecked = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
             tokio::time::sleep(2 * CONNECTION_RECHECK_TIMEOUT).await;
             // Connections that are still open have worked. Restore their default options, as they
             // may be idle for hours.
-            for channel in doubted.iter().filter_map(Weak::upgrade) {
+            for channel in rechecked.iter().filter_map(Weak::upgrade) {
                 set_socket_options(channel.tcp(), None);
             }
         });

@@ -144,7 +144,7 @@ impl Tunnels {
     }
 
     /// Returns whether `settings` is the same allocation as the settings in force.
-    pub(super) fn has_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
+    pub(super) fn uses_same_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
         Arc::ptr_eq(&lock(&self.settings), settings)
     }
 
@@ -187,7 +187,7 @@ impl Tunnels {
     }
 
     /// Returns the status of the tunnels; `None` without keys.
-    pub(super) fn status(&self, called: Vec<SocketAddr>) -> Option<TunnelStatus> {
+    pub(super) fn status(&self, reached_addresses: Vec<SocketAddr>) -> Option<TunnelStatus> {
         self.keyring()?;
         let pools = lock(&self.pools);
         let failures = pools
@@ -204,7 +204,7 @@ impl Tunnels {
             to_instances_bytes: self.counts.to_endpoints_bytes.load(Relaxed),
             to_hosts_bytes: self.counts.to_clients_bytes.load(Relaxed),
             failures: failures.collect(),
-            called,
+            called: reached_addresses,
         })
     }
 

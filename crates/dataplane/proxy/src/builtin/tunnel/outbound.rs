@@ -45,7 +45,7 @@ const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When a host turns out to have closed one pooled connection, its other idle connections are
 /// dropped too, except those used within this time.
-const RECENTLY_USED_WINDOW: Duration = Duration::from_secs(1);
+const TRUSTED_IDLE_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long the status shows a failed handshake, unless a later one succeeds.
 const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
 
@@ -69,7 +69,7 @@ pub(super) struct TunnelPool {
     idle_max: usize,
     handshakes: HandshakeQueue,
     /// Start time of the last probe in which the host accepted a connection. Locked during a probe.
-    reached: tokio::sync::Mutex<Option<Instant>>,
+    last_reached: tokio::sync::Mutex<Option<Instant>>,
     /// Time and reason of the last handshake's failure, if the host rejected it.
     failure: Mutex<Option<(Instant, String)>>,
 }
@@ -118,7 +118,7 @@ impl Tunnels {
                 let answered = async {
                     tokio::select! {
                         biased;
-                        verdict = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => verdict,
+                        response_code = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => response_code,
                         // Check only pooled connections, since a firewall cannot have forgotten a
                         // new one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
@@ -128,19 +128,19 @@ impl Tunnels {
                         }
                     }
                 };
-                let verdict = with_io_timeout(step_timeout, answered).await?;
-                Ok::<_, io::Error>((channel, verdict))
+                let response_code = with_io_timeout(step_timeout, answered).await?;
+                Ok::<_, io::Error>((channel, response_code))
             };
             let requested = requested.await;
             if !was_idle {
                 pool.record_handshake_result(requested.as_ref().err());
             }
             match requested {
-                Ok((channel, verdict)) => {
+                Ok((channel, response_code)) => {
                     // Create the stream even after a rejection: dropping it returns its connection
                     // to the pool.
                     let stream = TunnelStream { channel, pool };
-                    return match rejection_error(verdict) {
+                    return match rejection_error(response_code) {
                         Some(error) => Err(error),
                         None => Ok(stream),
                     };
@@ -148,7 +148,7 @@ impl Tunnels {
                 Err(error) if is_closed_by_peer(&error) && attempts < CONNECT_ATTEMPTS_MAX => {
                     // Drop the older pooled connections too: a firewall may reset each of them, and
                     // finding out would cost one round trip each.
-                    pool.close_older_than(RECENTLY_USED_WINDOW);
+                    pool.close_older_than(TRUSTED_IDLE_AGE_MAX);
                 }
                 Err(error) => {
                     // Close the pooled connections to this host, since they may be dead too. Keep
@@ -183,7 +183,7 @@ impl Tunnels {
     /// Returns whether the host has accepted a connection after `since`. Concurrent callers share
     /// one probe.
     async fn is_reachable(&self, address: SocketAddr, pool: &TunnelPool, since: Instant) -> bool {
-        let mut reached = pool.reached.lock().await;
+        let mut reached = pool.last_reached.lock().await;
         if *reached < Some(since) {
             let start = Instant::now();
             *reached = self.connect_tcp(address).await.ok().map(|_| start);
@@ -277,11 +277,11 @@ impl Tunnels {
     ) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
         self.verify_key_proofs(channel).await?;
-        let [verdict] = channel
+        let [response_code] = channel
             .read_array()
             .await?
             .ok_or(ErrorKind::UnexpectedEof)?;
-        Ok(verdict)
+        Ok(response_code)
     }
 }
 
@@ -295,10 +295,10 @@ async fn has_overdue_acks(channel: &TlsChannel) -> bool {
     false
 }
 
-fn rejection_error(verdict: u8) -> Option<io::Error> {
-    let reason = match verdict {
-        _ if verdict == StreamResponse::Connected as u8 => return None,
-        _ if verdict == StreamResponse::Unknown as u8 => "its host does not announce it",
+fn rejection_error(response_code: u8) -> Option<io::Error> {
+    let reason = match response_code {
+        _ if response_code == StreamResponse::Connected as u8 => return None,
+        _ if response_code == StreamResponse::Unknown as u8 => "its host does not announce it",
         _ => "its host cannot connect to it",
     };
     Some(io::Error::new(ErrorKind::ConnectionRefused, reason))
@@ -379,7 +379,7 @@ impl TunnelPool {
             idle: Mutex::default(),
             idle_max,
             handshakes: HandshakeQueue::new(),
-            reached: tokio::sync::Mutex::default(),
+            last_reached: tokio::sync::Mutex::default(),
             failure: Mutex::default(),
         }
     }
@@ -397,9 +397,9 @@ impl TunnelPool {
 
     fn put(&self, channel: Arc<TlsChannel>) {
         let mut idle = lock(&self.idle);
-        let has_room = idle.len() < IDLE_CONNECTIONS_PER_HOST_MAX
+        let has_capacity = idle.len() < IDLE_CONNECTIONS_PER_HOST_MAX
             && IDLE_CONNECTION_COUNT.load(Relaxed) < self.idle_max;
-        if has_room && !channel.is_retired() {
+        if has_capacity && !channel.is_retired() {
             IDLE_CONNECTION_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
             idle.push(IdleChannel { channel, since });

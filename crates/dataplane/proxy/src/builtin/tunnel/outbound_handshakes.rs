@@ -47,7 +47,7 @@ impl HandshakeQueue {
         handshake: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let queued = Instant::now();
-        let _turn = self.permits.acquire().await;
+        let _permit = self.permits.acquire().await;
         if queued.max(*lock(&self.last_success)).elapsed() >= stall_timeout {
             return Err(ErrorKind::TimedOut.into());
         }
@@ -64,13 +64,13 @@ impl HandshakeQueue {
     pub(super) async fn wait_for_response<T>(
         &self,
         stall_timeout: Duration,
-        answer: impl Future<Output = io::Result<T>>,
+        response: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
-        let (start, mut answer) = (Instant::now(), pin!(answer));
+        let (start, mut response) = (Instant::now(), pin!(response));
         let mut deadline = start + stall_timeout;
         while Instant::now() < deadline {
-            if let Ok(answer) = timeout_at(deadline, &mut answer).await {
-                return answer;
+            if let Ok(response) = timeout_at(deadline, &mut response).await {
+                return response;
             }
             deadline =
                 (*lock(&self.last_success) + stall_timeout).min(start + HANDSHAKE_RESPONSE_TIMEOUT);

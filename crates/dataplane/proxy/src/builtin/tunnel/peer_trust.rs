@@ -62,7 +62,7 @@ impl Tunnels {
             // Allow the connection for now, since it carries no data until its key proofs are
             // checked.
             PeerIdentity::Unproven(_) => true,
-            PeerIdentity::Host(host, passes) => keyring.accepts_key_proofs(*host, &lock(passes)),
+            PeerIdentity::Host(host, proofs) => keyring.accepts_key_proofs(*host, &lock(proofs)),
             PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
                 return PeerTrust::Expelled;
             }
@@ -137,13 +137,13 @@ impl Tunnels {
     /// Sends this host's proofs of a gossip key, preceded by their count.
     pub(super) async fn send_key_proofs(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
-        let passes = self.keyring().map(|keyring| match identity {
+        let proofs = self.keyring().map(|keyring| match identity {
             PeerIdentity::Guest(guest) => keyring.key_proofs_for(self.guest_key(guest).as_slice()),
             _ => keyring.key_proofs(),
         });
-        let passes = passes.unwrap_or_default();
-        let mut bytes = vec![u8::try_from(passes.len()).map_err(io::Error::other)?];
-        bytes.extend(passes.iter().flat_map(|pass| pass.0));
+        let proofs = proofs.unwrap_or_default();
+        let mut bytes = vec![u8::try_from(proofs.len()).map_err(io::Error::other)?];
+        bytes.extend(proofs.iter().flat_map(|pass| pass.0));
         channel.write(&bytes).await
     }
 
@@ -188,11 +188,11 @@ impl Tunnels {
         received: Vec<GossipKeyProof>,
     ) -> SharedKeyProofs {
         let mut by_host = lock(&self.key_proofs_by_host);
-        let passes = by_host.get(&host).and_then(Weak::upgrade);
-        let passes = passes.unwrap_or_default();
-        *lock(&passes) = received;
-        by_host.insert(host, Arc::downgrade(&passes));
-        passes
+        let proofs = by_host.get(&host).and_then(Weak::upgrade);
+        let proofs = proofs.unwrap_or_default();
+        *lock(&proofs) = received;
+        by_host.insert(host, Arc::downgrade(&proofs));
+        proofs
     }
 
     /// Applies a change of the keys or of the expelled hosts to the open connections.
@@ -204,8 +204,8 @@ impl Tunnels {
                 PeerTrust::Expelled => channel.force_close(),
                 PeerTrust::Unverified => {
                     channel.mark_not_reusable();
-                    let doubtful = to_call.entry(peer.address).or_default();
-                    doubtful.push(Arc::downgrade(&channel));
+                    let unverified = to_call.entry(peer.address).or_default();
+                    unverified.push(Arc::downgrade(&channel));
                 }
                 PeerTrust::Valid => {
                     let has_host_key = !matches!(peer.identity, PeerIdentity::Shared(_));
@@ -215,20 +215,20 @@ impl Tunnels {
                 }
             }
         }
-        for (address, doubtful) in to_call {
-            sys::task::spawn(self.clone().reauthenticate_peer(address, doubtful));
+        for (address, unverified) in to_call {
+            sys::task::spawn(self.clone().reauthenticate_peer(address, unverified));
         }
     }
 
     /// Applies the expelled hosts and valid guests from `later`, the settings of a newer proxy
     /// process. The keys are not updated, since peers send proofs of new keys only to that newer
     /// proxy.
-    pub(in crate::builtin) fn apply_revocations(&self, later: &TunnelTrust) {
+    pub(in crate::builtin) fn apply_revocations(&self, newer: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
-        let has_expelled = !later.expelled.is_subset(&trust.expelled);
-        trust.expelled.extend(&later.expelled);
-        trust.guests.clone_from(&later.guests);
+        let has_expelled = !newer.expelled.is_subset(&trust.expelled);
+        trust.expelled.extend(&newer.expelled);
+        trust.guests.clone_from(&newer.guests);
         drop(settings);
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
@@ -246,10 +246,10 @@ impl Tunnels {
     async fn reauthenticate_peer(
         self: Arc<Self>,
         address: SocketAddr,
-        doubtful: Vec<Weak<TlsChannel>>,
+        unverified: Vec<Weak<TlsChannel>>,
     ) {
         let invalid = || {
-            let open = doubtful.iter().filter_map(Weak::upgrade);
+            let open = unverified.iter().filter_map(Weak::upgrade);
             Vec::from_iter(
                 open.filter(|channel| self.evaluate_channel_peer(channel) != PeerTrust::Valid),
             )
@@ -264,7 +264,7 @@ impl Tunnels {
                         return;
                     }
                 }
-                sleep_until(retries.next_deadline()).await;
+                sleep_until(retries.start_next_delay()).await;
             }
         };
         // Whether or not this times out, the connections are checked below.
@@ -287,19 +287,19 @@ impl Tunnels {
 
     /// Sets the peer identity of those `channels` whose peer has no host key. `answer` is the
     /// identity that a new connection to their address has proved.
-    fn assign_identity(&self, channels: &[Arc<TlsChannel>], answer: &PeerIdentity) {
+    fn assign_identity(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
         // Accept a host key as the identity of older connections, since their host may have been
         // upgraded from a proxy without one. Do not accept it once any host has been expelled: the
         // older connections could belong to the expelled host, and the new one to another host at
         // the same address.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
-        if has_expelled && matches!(answer, PeerIdentity::Host(..)) {
+        if has_expelled && matches!(proved, PeerIdentity::Host(..)) {
             return;
         }
         for channel in channels {
             let mut peer = lock(&channel.peer);
             if matches!(peer.identity, PeerIdentity::Shared(_)) {
-                peer.identity = answer.clone();
+                peer.identity = proved.clone();
             }
         }
     }

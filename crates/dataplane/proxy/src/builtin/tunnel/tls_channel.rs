@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 
 use super::tls_config::ALPN_HOST_KEY;
 use crate::{
-    builtin::nonblocking::{is_blocked, try_read},
+    builtin::nonblocking::{is_would_block, try_read},
     lock,
 };
 
@@ -140,7 +140,7 @@ impl TlsChannel {
             tcp.readable().await?;
             match tls.read_tls(&mut NonblockingSocket(&tcp)) {
                 Ok(0) => return Err(ErrorKind::ConnectionReset.into()),
-                read if is_blocked(&read) => continue,
+                read if is_would_block(&read) => continue,
                 read => read?,
             };
             if let Err(error) = tls.process_new_packets() {
@@ -192,8 +192,8 @@ impl TlsChannel {
         let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
         while count == 0 && !state.frames.has_ended {
             count = CIPHERTEXT_BUFFER.with_borrow_mut(|encrypted| {
-                let room = buffer.len().clamp(READ_BYTES_MIN, BYTES_PER_SYSCALL_MAX);
-                match try_read(&self.tcp, &mut encrypted[..room])? {
+                let read_limit = buffer.len().clamp(READ_BYTES_MIN, BYTES_PER_SYSCALL_MAX);
+                match try_read(&self.tcp, &mut encrypted[..read_limit])? {
                     0 => Err(ErrorKind::ConnectionReset.into()),
                     received => state.decrypt(&encrypted[..received], buffer),
                 }
@@ -212,7 +212,7 @@ impl TlsChannel {
             // Try to read before waiting: the channel may have buffered data that is no longer in
             // the socket.
             let read = self.try_read(buffer);
-            if !is_blocked(&read) {
+            if !is_would_block(&read) {
                 return Poll::Ready(read);
             }
             ready!(self.tcp.poll_read_ready(cx))?;
@@ -266,7 +266,7 @@ impl TlsChannel {
             while !bytes.is_empty() {
                 ready!(self.tcp.poll_write_ready(cx))?;
                 let written = self.try_write(bytes);
-                if !is_blocked(&written) {
+                if !is_would_block(&written) {
                     bytes = &bytes[written?..];
                 }
             }
@@ -312,7 +312,7 @@ impl TlsChannel {
 
     /// Allows no further stream, and tells the client. Only the task that uses the connection may
     /// call this.
-    pub(in crate::builtin) fn announce_last_stream(&self) {
+    pub(in crate::builtin) fn announce_no_more_streams(&self) {
         self.mark_not_reusable();
         // Ignore a write error: the next read reports the broken connection.
         let _ = lock(&self.state).send_control_frame(ControlFrame::Last, &self.tcp);
@@ -324,12 +324,12 @@ impl TlsChannel {
 
     /// Returns whether the connection is open, is not retired, and has nothing to read.
     pub(in crate::builtin) fn is_reusable(&self) -> bool {
-        is_blocked(&self.try_read(&mut [0])) && !self.is_retired()
+        is_would_block(&self.try_read(&mut [0])) && !self.is_retired()
     }
 
     /// Asks the peer proxy to send the instance a TCP ACK at once. Sends at most one such request
     /// until more data is written, since one per response is enough.
-    pub(in crate::builtin) fn request_acknowledgement(&self) {
+    pub(in crate::builtin) fn request_quick_ack(&self) {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
             // Ignore a write error: the next read reports the broken connection.
@@ -338,7 +338,7 @@ impl TlsChannel {
     }
 
     /// Returns whether the client has asked for an acknowledgement since the last call.
-    pub(in crate::builtin) fn take_acknowledgement_request(&self) -> bool {
+    pub(in crate::builtin) fn take_quick_ack_request(&self) -> bool {
         std::mem::take(&mut lock(&self.state).frames.is_acknowledgement_due)
     }
 
@@ -422,7 +422,7 @@ impl ChannelState {
             return Err(ErrorKind::WriteZero.into());
         }
         match self.tls.write_tls(&mut NonblockingSocket(tcp)) {
-            written if is_blocked(&written) => Ok(()),
+            written if is_would_block(&written) => Ok(()),
             written => written.map(drop),
         }
     }
@@ -475,7 +475,7 @@ fn poll_flush(
 ) -> Poll<io::Result<()>> {
     loop {
         match try_flush(tls, tcp) {
-            flushed if is_blocked(&flushed) => ready!(tcp.poll_write_ready(cx))?,
+            flushed if is_would_block(&flushed) => ready!(tcp.poll_write_ready(cx))?,
             flushed => return Poll::Ready(flushed),
         }
     }
@@ -519,7 +519,7 @@ mod tests {
         fn frames_decode_alike_in_pieces_of_any_size(
             parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..40), 0..6),
             piece_bytes in 1..20_usize,
-            room in 1..20_usize,
+            read_limit in 1..20_usize,
         ) {
             let mut plain = Vec::new();
             for part in &parts {
@@ -532,7 +532,7 @@ mod tests {
             for mut piece in plain.chunks(piece_bytes) {
                 while !piece.is_empty() {
                     prop_assert!(!frames.has_ended);
-                    let mut buffer = vec![0; room];
+                    let mut buffer = vec![0; read_limit];
                     let (consumed, count) = frames.read(piece, &mut buffer);
                     data.extend(&buffer[..count]);
                     piece = &piece[consumed..];

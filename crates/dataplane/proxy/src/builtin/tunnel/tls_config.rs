@@ -120,10 +120,10 @@ impl Keyring {
     }
 
     /// Returns whether one of the proofs in `passes` shows that `host` has a valid gossip key.
-    pub(super) fn accepts_key_proofs(&self, host: Fingerprint, passes: &[GossipKeyProof]) -> bool {
+    pub(super) fn accepts_key_proofs(&self, host: Fingerprint, proofs: &[GossipKeyProof]) -> bool {
         self.keys
             .iter()
-            .any(|key| has_valid_proof(host, passes, key))
+            .any(|key| has_valid_proof(host, proofs, key))
     }
 
     /// Returns whether `fingerprint` is that of the shared key pair of a valid gossip key.

@@ -58,7 +58,7 @@ pub(super) async fn serve(
             let destination = shared.tunnel_targets.get(tag)?.1.destination;
             // Reject the session if its target is now behind another tunnel. That can happen for a
             // guest, whose sessions this host forwards to other hosts.
-            let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
+            let destination = Some(destination).filter(|route| route.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {
                 socket: connect_udp_socket(destination, shared).ok()?,
                 destination,

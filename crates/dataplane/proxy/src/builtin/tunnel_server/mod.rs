@@ -142,7 +142,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
     // Use a short timeout for the first request, which a client sends right after the handshake.
     let mut idle_timeout = HANDSHAKE_TIMEOUT;
     let mut retiring = pin!(shared.retiring.cancelled());
-    let mut cut_off = pin!(shared.cut_off.cancelled());
+    let mut cut_off = pin!(shared.force_close.cancelled());
     loop {
         let idle = CountGuard::new(&tunnels.idle_inbound);
         let request = tokio::select! {
@@ -172,7 +172,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
             () = &mut retiring => {
                 // The current stream continues, but the client must open its next one at the new
                 // proxy process.
-                channel.announce_last_stream();
+                channel.announce_no_more_streams();
                 return tokio::select! {
                     served = stream => served,
                     () = &mut cut_off => Err(io::Error::other("the proxy is stopping")),
@@ -232,10 +232,10 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
 async fn reject_stream(
     channel: &TlsChannel,
     counts: &PortCounters,
-    verdict: StreamResponse,
+    response: StreamResponse,
 ) -> io::Result<()> {
     counts.unserved.fetch_add(1, Relaxed);
-    channel.write(&[verdict as u8]).await
+    channel.write(&[response as u8]).await
 }
 
 /// Relays a stream until both sides have closed their half. Any other end resets the connection to
@@ -269,7 +269,7 @@ async fn relay(
         let copied = copying.as_mut().poll(cx);
         // Send the instance a TCP ACK if the client asks for one. Until then, the instance may hold
         // back the rest of a message: see `Socket::send_quick_ack`.
-        let is_requested = channel.take_acknowledgement_request();
+        let is_requested = channel.take_quick_ack_request();
         if is_requested {
             instance.send_quick_ack();
         }

@@ -25,8 +25,8 @@ const IDLE_CONNECTIONS_MAX: usize = 1024;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection that is used for a non-retryable request, which must not race
 /// with the server closing it. No server closes a connection this soon.
-const NON_RETRYABLE_IDLE_TIME: Duration = Duration::from_millis(100);
-/// If the endpoint announces its idle timeout, half of that replaces `NON_RETRYABLE_IDLE_TIME`, up
+const NON_RETRYABLE_IDLE_DEFAULT: Duration = Duration::from_millis(100);
+/// If the endpoint announces its idle timeout, half of that replaces `NON_RETRYABLE_IDLE_DEFAULT`, up
 /// to this maximum.
 const NON_RETRYABLE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -53,13 +53,13 @@ impl Drop for ConnectionAuth {
 
 /// Idle timeout in seconds from an endpoint's Keep-Alive header, if it sent one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::builtin) struct KeepAlive(pub(in crate::builtin) Option<u64>);
+pub(in crate::builtin) struct KeepAliveTimeout(pub(in crate::builtin) Option<u64>);
 
 #[derive(Debug)]
 struct IdleConnection {
     stream: ProxyStream,
     /// Time until which the connection may get a request.
-    until: Instant,
+    expires_at: Instant,
     /// Time until which the connection may get a request that cannot be retried.
     safe_until: Instant,
     /// Time at which to switch to infrequent keep-alive probes; `None` once that is done.
@@ -71,7 +71,7 @@ impl IdleConnection {
     fn new(
         stream: ProxyStream,
         login: Option<u64>,
-        KeepAlive(secs): KeepAlive,
+        KeepAliveTimeout(secs): KeepAliveTimeout,
         now: Instant,
     ) -> Self {
         // Cap the announced timeout, which may be any number, at the longest time that a connection
@@ -79,20 +79,22 @@ impl IdleConnection {
         let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_IDLE_TIME_MAX));
         // Expire the connection before the endpoint's keep-alive timeout, since a request takes a
         // while to reach the endpoint.
-        let most = match login {
+        let idle_limit = match login {
             None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
             Some(_) => AUTHENTICATED_IDLE_TIME_MAX,
         };
-        let sure = kept.map_or(NON_RETRYABLE_IDLE_TIME, |kept| {
+        let safe_idle_limit = kept.map_or(NON_RETRYABLE_IDLE_DEFAULT, |kept| {
             (kept / 2).min(NON_RETRYABLE_IDLE_TIME_MAX)
         });
         Self {
             stream,
-            until: now + most,
-            safe_until: now + sure,
+            expires_at: now + idle_limit,
+            safe_until: now + safe_idle_limit,
             // An authenticated connection gets non-retryable requests at any age, so it keeps the
             // frequent probes that detect a dead peer.
-            relax_keepalive_at: Some(now + login.map_or(DEFAULT_KEEPALIVE_RESTORE_DELAY, |_| most)),
+            relax_keepalive_at: Some(
+                now + login.map_or(DEFAULT_KEEPALIVE_RESTORE_DELAY, |_| idle_limit),
+            ),
             login,
         }
     }
@@ -112,21 +114,21 @@ impl H1Pool {
     pub(in crate::builtin) fn take(
         &self,
         now: Instant,
-        surely: bool,
+        skip_near_expiry: bool,
         login: Option<u64>,
-        unheard_max: Duration,
+        user_timeout: Duration,
     ) -> Option<ProxyStream> {
         loop {
             let mut links = lock(&self.idle_connections);
             let at = links.iter().rposition(|link| link.login == login)?;
-            if surely && links[at].safe_until < now {
+            if skip_near_expiry && links[at].safe_until < now {
                 return None;
             }
             let link = links.remove(at);
             drop(links);
-            if now <= link.until && link.stream.is_reusable() {
+            if now <= link.expires_at && link.stream.is_reusable() {
                 if link.relax_keepalive_at.is_none() {
-                    link.stream.set_options(Some(unheard_max));
+                    link.stream.set_options(Some(user_timeout));
                 }
                 return Some(link.stream);
             }
@@ -139,7 +141,7 @@ impl H1Pool {
         &self,
         stream: ProxyStream,
         login: Option<u64>,
-        keep_alive: KeepAlive,
+        keep_alive: KeepAliveTimeout,
         now: Instant,
         upstream: &Upstream,
     ) {
@@ -166,9 +168,9 @@ impl H1Pool {
         self.close_matching(|_| true);
     }
 
-    fn close_matching(&self, is_over: impl FnMut(&mut IdleConnection) -> bool) {
+    fn close_matching(&self, should_close: impl FnMut(&mut IdleConnection) -> bool) {
         let over: Vec<_> = lock(&self.idle_connections)
-            .extract_if(.., is_over)
+            .extract_if(.., should_close)
             .collect();
         drop(over);
     }
@@ -176,7 +178,7 @@ impl H1Pool {
     /// Closes the connections that have expired or that the endpoint has closed. Switches the
     /// others to infrequent keep-alive probes once they have been idle for long enough.
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
-        self.close_matching(|link| now > link.until || !link.stream.is_reusable());
+        self.close_matching(|link| now > link.expires_at || !link.stream.is_reusable());
         for link in lock(&self.idle_connections).iter_mut() {
             if link
                 .relax_keepalive_at
@@ -208,7 +210,7 @@ mod tests {
         let probe_secs = || socket.tcp_keepalive_time().unwrap().as_secs();
         let (links, now) = (H1Pool::default(), Instant::now());
         let upstream = Upstream::new(address.into());
-        links.put(stream, None, KeepAlive(None), now, &upstream);
+        links.put(stream, None, KeepAliveTimeout(None), now, &upstream);
         links.close_expired_connections(now);
         assert_eq!(probe_secs(), 5);
         let later = now + DEFAULT_KEEPALIVE_RESTORE_DELAY;
@@ -222,7 +224,7 @@ mod tests {
     async fn idle_time_follows_the_keep_alive_of_the_endpoint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        for (keep_alive_secs, sure, most) in [
+        for (keep_alive_secs, safe_idle_limit, idle_limit) in [
             (None, 100, 30_000),
             (Some(1), 500, 800),
             (Some(5), 1_000, 4_000),
@@ -232,16 +234,27 @@ mod tests {
             (Some(0), 0, 0),
         ] {
             let upstream = Upstream::new(address.into());
-            for (surely, longest) in [(true, sure), (false, most)] {
+            for (skip_near_expiry, longest) in [(true, safe_idle_limit), (false, idle_limit)] {
                 for (waited, is_taken) in [(longest, true), (longest + 1, false)] {
                     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
                     let link = ProxyStream::Tcp(stream);
                     let _endpoint = listener.accept().await.unwrap();
                     let (links, now) = (H1Pool::default(), Instant::now());
-                    links.put(link, None, KeepAlive(keep_alive_secs), now, &upstream);
+                    links.put(
+                        link,
+                        None,
+                        KeepAliveTimeout(keep_alive_secs),
+                        now,
+                        &upstream,
+                    );
                     let later = now + Duration::from_millis(waited);
-                    let taken = links.take(later, surely, None, UNHEARD_MAX).is_some();
-                    assert_eq!(taken, is_taken, "{keep_alive_secs:?} {surely} {waited}");
+                    let taken = links
+                        .take(later, skip_near_expiry, None, UNHEARD_MAX)
+                        .is_some();
+                    assert_eq!(
+                        taken, is_taken,
+                        "{keep_alive_secs:?} {skip_near_expiry} {waited}"
+                    );
                 }
             }
         }

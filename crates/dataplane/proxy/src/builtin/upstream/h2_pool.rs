@@ -28,7 +28,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. It is short because a
 /// firewall may have forgotten an older connection, and a request that is lost that way often
 /// cannot be retried.
-const UNOWNED_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
 /// its locks.
@@ -128,7 +128,7 @@ impl H2Pool {
     /// Records the result of a handshake of `client`, and reserves a stream on the new connection.
     /// An `Err` in `sender` holds the time for which the endpoint is assumed to support only
     /// HTTP/1.1.
-    pub(in crate::builtin) fn add(
+    pub(in crate::builtin) fn add_and_reserve_stream(
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,
         requests: Arc<AtomicUsize>,
@@ -181,7 +181,7 @@ impl H2Pool {
 
     /// Removes all connections from the pool, so that they get no new requests. Requests in flight
     /// are completed.
-    pub(in crate::builtin) fn close(&self) {
+    pub(in crate::builtin) fn drain_connections(&self) {
         let links = std::mem::take(&mut lock(&self.state).connections);
         drop(links);
     }
@@ -195,7 +195,7 @@ impl H2Pool {
                 link.used = now;
             }
             let idle_max = match link.client.strong_count() {
-                0 => UNOWNED_IDLE_TIME_MAX,
+                0 => ORPHANED_CONNECTION_IDLE_MAX,
                 _ => IDLE_TIME_MAX,
             };
             link.is_open() && (is_used || waited <= idle_max)

@@ -62,7 +62,7 @@ pub(super) struct Upstream {
     pub(super) reachability: Reachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::Balancing`] settings.
-    token: AtomicU64,
+    instance_token: AtomicU64,
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
     /// its data moves; 0 if there is none. See [`Self::close_signal_key`].
     close_key: AtomicU64,
@@ -97,7 +97,7 @@ impl Upstream {
             datagram_stream: DatagramStreamSlot::default(),
             source_ports: SourcePorts::default(),
             reachability: Reachability::default(),
-            token: AtomicU64::new(0),
+            instance_token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
             latency: LatencyAverage::new(created),
@@ -128,7 +128,7 @@ impl Upstream {
     pub(super) fn retire(&self) {
         self.retired.cancel();
         self.h1_pool.clear_all();
-        self.h2_pool.close();
+        self.h2_pool.drain_connections();
     }
 
     /// Closes idle connections that have expired or that the endpoint has closed.
@@ -145,8 +145,8 @@ impl Upstream {
         }
     }
 
-    pub(super) fn set_identity(&self, token: u64, close_key: Option<u64>) {
-        self.token.store(token, Relaxed);
+    pub(super) fn set_token_and_close_key(&self, token: u64, close_key: Option<u64>) {
+        self.instance_token.store(token, Relaxed);
         self.close_key.store(close_key.unwrap_or(0), Relaxed);
         if close_key.is_some() {
             self.got_close_key.cancel();
@@ -154,7 +154,7 @@ impl Upstream {
     }
 
     pub(super) fn instance_token(&self) -> u64 {
-        self.token.load(Relaxed)
+        self.instance_token.load(Relaxed)
     }
 
     /// Returns the key of the endpoint's close signal in [`super::close_on_failure`], if it has
@@ -180,15 +180,15 @@ impl Upstream {
     }
 
     /// Records a response's status, and the time `after` which its head arrived.
-    pub(super) fn record_response(&self, status: u16, after: Duration, now: Instant) {
+    pub(super) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
         self.record_contact(now);
-        self.requests.record_response(status, after);
-        self.latency.record(after, now);
+        self.requests.record_response(status, latency);
+        self.latency.record(latency, now);
     }
 
-    /// Estimates how long the next request would take, to compare endpoints: `average latency * (1
-    /// + requests in flight / relative_weight)`. `relative_weight` is the endpoint's weight divided
-    /// by the largest weight.
+    /// Estimates how long the next request would take, to compare endpoints:
+    /// `average latency * (1 + requests in flight / relative_weight)`. `relative_weight` is the
+    /// endpoint's weight divided by the largest weight.
     pub(super) fn load_cost(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.decayed_micros(now) as f64

@@ -14,12 +14,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::SILENCE_GRACE;
+use catalog::SILENT_HOST_GRACE_PERIOD;
 
 use crate::lock;
 
 /// Time without an attempt after which the next failure counts as a new outage.
-const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(60);
+const OUTAGE_RESET_INTERVAL: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
 /// Time that a returning host needs to sync its service records with its peers and to run a health
@@ -40,7 +40,7 @@ enum HostResponsiveness {
     /// No connection attempt has completed yet.
     #[default]
     Untried,
-    Answering,
+    Responding,
     /// The host did not respond to a connection attempt at this time.
     Missed(Instant),
     /// The routes list the endpoint's host as unresponsive: see [`routes::Route::silent`].
@@ -66,11 +66,11 @@ impl Reachability {
         now: Instant,
     ) {
         self.has_roles.store(has_roles, Relaxed);
-        let mut presence = lock(&self.responsiveness);
+        let mut state = lock(&self.responsiveness);
         if is_silent {
-            *presence = HostResponsiveness::DeclaredUnresponsive;
-        } else if *presence == HostResponsiveness::DeclaredUnresponsive {
-            *presence = HostResponsiveness::Returned(now);
+            *state = HostResponsiveness::DeclaredUnresponsive;
+        } else if *state == HostResponsiveness::DeclaredUnresponsive {
+            *state = HostResponsiveness::Returned(now);
         }
     }
 
@@ -80,17 +80,17 @@ impl Reachability {
 
     /// Records whether the host has responded to a connection attempt.
     pub(in crate::builtin) fn record_connect_result(&self, is_answered: bool, now: Instant) {
-        let mut presence = lock(&self.responsiveness);
-        *presence = match *presence {
+        let mut state = lock(&self.responsiveness);
+        *state = match *state {
             // Ignore results just after the host's return: an attempt that began during the outage
             // may time out only now.
             HostResponsiveness::Returned(at) if now < at + PRIMARY_ROLE_SYNC_DELAY => return,
             HostResponsiveness::DeclaredUnresponsive => return,
             _ if !is_answered => HostResponsiveness::Missed(now),
-            HostResponsiveness::Missed(at) if now < at + SILENCE_GRACE => {
+            HostResponsiveness::Missed(at) if now < at + SILENT_HOST_GRACE_PERIOD => {
                 HostResponsiveness::Returned(now)
             }
-            _ => HostResponsiveness::Answering,
+            _ => HostResponsiveness::Responding,
         };
     }
 
@@ -100,7 +100,7 @@ impl Reachability {
     pub(in crate::builtin) fn allows_connect(&self, now: Instant) -> bool {
         match *lock(&self.responsiveness) {
             HostResponsiveness::Untried
-            | HostResponsiveness::Answering
+            | HostResponsiveness::Responding
             | HostResponsiveness::Missed(_) => true,
             HostResponsiveness::DeclaredUnresponsive => false,
             HostResponsiveness::Returned(at) => {
@@ -112,9 +112,10 @@ impl Reachability {
     /// Records a connection attempt that got no response. Returns when the current outage began.
     pub(in crate::builtin) fn record_outage(&self, last_contact: Instant, now: Instant) -> Instant {
         let mut outage = lock(&self.outage);
-        let lasting = outage
-            .filter(|outage| last_contact <= outage.first && now < outage.last + NEW_OUTAGE_AFTER);
-        let first = lasting.map_or(now, |outage| outage.first);
+        let ongoing = outage.filter(|outage| {
+            last_contact <= outage.first && now < outage.last + OUTAGE_RESET_INTERVAL
+        });
+        let first = ongoing.map_or(now, |outage| outage.first);
         *outage = Some(Outage { first, last: now });
         first
     }

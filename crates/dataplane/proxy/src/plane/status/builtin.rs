@@ -6,8 +6,8 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use problem::{Code, Problem};
-use routes::{Destination, Intake, PortKey, PortMap, TunneledPort};
+use problem::{Problem, ProblemCode};
+use routes::{Destination, InterceptionMode, PortKey, PortMap, TunneledPort};
 use serde::{Deserialize, Serialize};
 
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
@@ -113,7 +113,7 @@ impl PlaneStatus {
     }
 
     /// Whether a client of any host has reached this TCP port of a local instance of a service.
-    pub fn has_been_reached(&self, service: &str, address: SocketAddr) -> bool {
+    pub fn has_instance_been_called(&self, service: &str, address: SocketAddr) -> bool {
         let stand_ins = self.stand_ins.services.iter();
         let named = stand_ins
             .filter(|stand_in| stand_in.service == service)
@@ -135,8 +135,15 @@ impl PlaneStatus {
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
-        let tcp = self.ports.iter().map(|port| (port, Code::TcpPortInUse));
-        let ports = tcp.chain(self.udp.iter().map(|port| (port, Code::UdpPortInUse)));
+        let tcp = self
+            .ports
+            .iter()
+            .map(|port| (port, ProblemCode::TcpPortInUse));
+        let ports = tcp.chain(
+            self.udp
+                .iter()
+                .map(|port| (port, ProblemCode::UdpPortInUse)),
+        );
         let failures = self.tunnels.iter().flat_map(|tunnels| &tunnels.failures);
         let failures = failures.map(|(address, reason)| {
             Problem::warning(
@@ -147,7 +154,7 @@ impl PlaneStatus {
             .because(reason)
             .fix("unless one of the two hosts was expelled, set SIDECAR_JOIN on both to the line that \
                  this command prints on a working host, and restart their agents")
-            .run("sidecar join-token")
+            .with_command("sidecar join-token")
         });
         let stand_ins = self.stand_ins.failure.iter().map(|reason| {
             Problem::warning("compose", "the proxy cannot open its socket for stand-ins")
@@ -165,8 +172,8 @@ impl PlaneStatus {
         for (number, status) in &self.ports {
             // If another data plane also serves this port, the total of open connections is
             // unknown.
-            let is_alone = !traffic.ports.contains_key(number);
-            status.add_to_traffic(traffic.port_entry(*number), is_alone);
+            let is_only_plane = !traffic.ports.contains_key(number);
+            status.add_to_traffic(traffic.port_entry(*number), is_only_plane);
         }
         for stand_in in &self.stand_ins.services {
             for (key, status) in &stand_in.ports {
@@ -233,8 +240,8 @@ pub struct PortStatus {
 }
 
 impl PortStatus {
-    fn add_to_traffic(&self, port: &mut PortTraffic, is_alone: bool) {
-        port.connections_open = is_alone.then_some(self.connections_open);
+    fn add_to_traffic(&self, port: &mut PortTraffic, is_only_plane: bool) {
+        port.connections_open = is_only_plane.then_some(self.connections_open);
         port.requests_total += self.requests_total;
         port.connections_total += self.connections_total;
         for endpoint in &self.endpoints {
@@ -255,17 +262,17 @@ impl PortStatus {
     }
 
     /// Returns the interception mode: how clients reach the socket.
-    pub fn interception_mode(&self) -> Intake {
+    pub fn interception_mode(&self) -> InterceptionMode {
         match (self.steered, self.redirected) {
-            (true, _) => Intake::Steered,
-            (false, true) => Intake::Redirected,
-            (false, false) => Intake::Direct,
+            (true, _) => InterceptionMode::Steered,
+            (false, true) => InterceptionMode::Redirected,
+            (false, false) => InterceptionMode::Direct,
         }
     }
 
     /// Returns the port's problem, if any. `in_use` is the code to report if another process has
     /// bound the port.
-    fn problem(&self, in_use: Code) -> Option<Problem> {
+    fn problem(&self, in_use: ProblemCode) -> Option<Problem> {
         let service = &self.service;
         if let ListenState::Failed(error) = &self.listen {
             let mut problem = error.problem(service);

@@ -30,7 +30,7 @@ pub struct EnvoyStatus {
     /// Number of streams that were rejected because too many were open.
     pub streams_refused: u64,
     /// Resources that at least one Envoy rejects, at most 1,024 of them.
-    pub rejected: Vec<RejectedStatus>,
+    pub rejected: Vec<RejectedResourceStatus>,
     /// Number of sent responses, by resource type.
     #[serde(skip_deserializing)]
     pub responses: CountsByResourceType,
@@ -74,7 +74,8 @@ pub struct StreamStatus {
 
 /// An xDS resource that at least one Envoy has rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct RejectedStatus {
+#[schemars(rename = "RejectedStatus")]
+pub struct RejectedResourceStatus {
     /// Type of the resource: `cluster`, `endpoints` or `listener`.
     pub kind: String,
     /// Name of the resource: `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC

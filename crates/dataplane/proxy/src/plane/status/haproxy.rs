@@ -38,10 +38,10 @@ pub struct HaproxyStatus {
 impl HaproxyStatus {
     /// Counts a start or reload of HAProxy. `is_revival` means that HAProxy was restarted after it
     /// had died.
-    pub fn count_reload(&mut self, is_revival: bool) {
+    pub fn count_reload(&mut self, is_restart_after_crash: bool) {
         self.reloads += 1;
         self.last_reload = Some(jiff::Timestamp::now().to_string());
-        if is_revival {
+        if is_restart_after_crash {
             self.revivals += 1;
             tracing::warn!("HAProxy was not running and has been started again");
         }

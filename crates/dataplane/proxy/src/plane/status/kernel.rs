@@ -68,7 +68,7 @@ impl KernelStatus {
             Problem::warning("kernel", "connections to dead instances stay open")
                 .because("this kernel lacks CONFIG_INET_DIAG_DESTROY")
                 .fix("use a kernel with this option, or another data plane")
-                .run("SIDECAR_PROXY=builtin")
+                .with_command("SIDECAR_PROXY=builtin")
         }))
     }
 

@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum number of placeholder containers that reserve IP addresses for one step. Each costs a
 /// container start.
-const PLACEHOLDERS_MAX: usize = 32;
+const PLACEHOLDER_CONTAINERS_MAX: usize = 32;
 
 impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
@@ -55,13 +55,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.records_addresses(&container.service) {
+            if container.is_up() && self.release.should_record_addresses(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
         let recorded = &mut self.release_record_mut().addresses;
-        recorded.retain(|name, _| self.release.records_addresses(name));
+        recorded.retain(|name, _| self.release.should_record_addresses(name));
         recorded.extend(present);
     }
 
@@ -75,7 +75,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Returns how many containers must start so that the IP addresses that callers have cached
     /// work again, without exceeding the service's replica count.
-    pub(super) fn replicas_missing_at_cached_addresses(
+    pub(super) fn vacant_cached_address_count(
         &self,
         name: &str,
         serving: &[LocalContainer],
@@ -131,7 +131,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let mut above = known.range(address..);
             !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())
         };
-        while placeholders.len() < PLACEHOLDERS_MAX {
+        while placeholders.len() < PLACEHOLDER_CONTAINERS_MAX {
             let (placeholder, addresses) = self.engine.start_placeholder(network).await?;
             if !addresses.iter().any(is_below) {
                 // All lower addresses are taken now. Stop this last placeholder: if the old
@@ -147,7 +147,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Warns about containers that call a local service directly and may have cached an IP address
     /// that it no longer has.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if !self.changes().has_neighbours(name) {
+        if !self.changes().has_address_caching_callers(name) {
             return;
         }
         let Ok(containers) = self.engine.containers(name).await else {

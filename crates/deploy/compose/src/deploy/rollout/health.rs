@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use deploy_state::ExitVerdict;
-use discovery::{describe_exit, describe_run};
+use discovery::{describe_exit, describe_last_exit};
 use docker::{ContainerState, HealthState};
 use problem::{Error, Exit, Problem};
 use sys::text::{pluralize, values::format_duration};
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::task::{POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, AgentCheck, Engine},
+        effects::{ActionOutcome, Agent, Engine, HealthCheckResult},
         logs, ports,
         release::progress_label_of,
     },
@@ -55,18 +55,18 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) async fn wait_until_stable(
         &self,
         containers: &[LocalContainer],
-        patience: RestartTolerance,
+        tolerance: RestartTolerance,
     ) -> Result<(), Error> {
         let subject = progress_label_of(containers);
         self.begin_action(&subject, "wait until healthy");
         let deadline = self.health_deadline();
         loop {
-            let healthy = self.await_health(containers, patience, deadline).await?;
+            let healthy = self.await_health(containers, tolerance, deadline).await?;
             let watch = self.watch_period(&healthy);
             if !watch.is_zero() {
                 self.begin_action(&subject, &format!("watch for {}", format_duration(watch)));
             }
-            match self.watch_for_issue(&healthy, patience, watch).await? {
+            match self.watch_for_issue(&healthy, tolerance, watch).await? {
                 None => return Ok(()),
                 Some((container, HealthIssue::Pending(reason) | HealthIssue::Port(reason)))
                     if Instant::now() < deadline =>
@@ -75,8 +75,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                     self.warn(&format!("{}: {reason}", container.name));
                     self.begin_action(&subject, "wait until healthy again");
                 }
-                Some((container, symptom)) => {
-                    return Err(self.health_error(&container, symptom).await);
+                Some((container, issue)) => {
+                    return Err(self.health_error(&container, issue).await);
                 }
             }
         }
@@ -103,7 +103,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) async fn await_health(
         &self,
         containers: &[LocalContainer],
-        patience: RestartTolerance,
+        tolerance: RestartTolerance,
         mut deadline: Instant,
     ) -> Result<Vec<LocalContainer>, Error> {
         let (mut known, began) = (containers.to_vec(), Instant::now());
@@ -112,8 +112,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             present
                 .iter()
                 .for_each(|container| self.explain_slow_check(container, began));
-            let Some((container, symptom)) =
-                self.worst_health_issue(&known, &present, patience).await
+            let Some((container, issue)) =
+                self.worst_health_issue(&known, &present, tolerance).await
             else {
                 return Ok(Some(present));
             };
@@ -125,13 +125,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             {
                 deadline = self.health_deadline();
             }
-            match symptom {
+            match issue {
                 HealthIssue::Pending(reason) | HealthIssue::Port(reason)
                     if Instant::now() < deadline =>
                 {
                     self.show_detail(&reason);
                 }
-                symptom => return Err(self.health_error(&container, symptom).await),
+                issue => return Err(self.health_error(&container, issue).await),
             }
             known = present;
             Ok(None)
@@ -157,16 +157,16 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     async fn watch_for_issue(
         &self,
         containers: &[LocalContainer],
-        patience: RestartTolerance,
+        tolerance: RestartTolerance,
         time: Duration,
     ) -> Result<Option<(LocalContainer, HealthIssue)>, Error> {
         let until = Instant::now() + time;
         let verdict = async || {
             let present = self.reinspect_containers(containers).await?;
-            let symptom = self
-                .worst_health_issue(containers, &present, patience)
+            let issue = self
+                .worst_health_issue(containers, &present, tolerance)
                 .await;
-            Ok((symptom.is_some() || Instant::now() >= until).then_some(symptom))
+            Ok((issue.is_some() || Instant::now() >= until).then_some(issue))
         };
         self.wait_until(POLL_INTERVAL, verdict).await
     }
@@ -183,17 +183,17 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         &self,
         earlier: &[LocalContainer],
         present: &[LocalContainer],
-        patience: RestartTolerance,
+        tolerance: RestartTolerance,
     ) -> Option<(LocalContainer, HealthIssue)> {
         let mut pending = None;
         for (earlier, container) in earlier.iter().zip(present) {
-            match self.health_issue(earlier, container, patience).await {
+            match self.health_issue(earlier, container, tolerance).await {
                 None => {}
-                Some(symptom @ HealthIssue::Final(_)) => return Some((container.clone(), symptom)),
+                Some(issue @ HealthIssue::Final(_)) => return Some((container.clone(), issue)),
                 // Do not wait for a worker that exits and restarts after each batch of work, since
                 // each restart resets its health.
                 Some(_) if self.is_restart_tolerated(container) => {}
-                Some(symptom) => pending = Some((container.clone(), symptom)),
+                Some(issue) => pending = Some((container.clone(), issue)),
             }
         }
         pending
@@ -203,7 +203,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         &self,
         earlier: &LocalContainer,
         container: &LocalContainer,
-        patience: RestartTolerance,
+        tolerance: RestartTolerance,
     ) -> Option<HealthIssue> {
         if has_exited(earlier, container) {
             let reason = self.describe_crash(container).await?;
@@ -214,7 +214,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     .release
                     .orphans()
                     .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
-            return match patience {
+            return match tolerance {
                 _ if is_successor => Some(HealthIssue::Final(reason)),
                 RestartTolerance::Restarts if container.is_running => {
                     Some(HealthIssue::Pending(reason))
@@ -273,20 +273,20 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     async fn agent_check_failure(&self, container: &LocalContainer) -> Option<String> {
-        if !self.is_instance(container) {
+        if !self.is_announced_instance(container) {
             return None;
         }
         match self.agent.health_check_result(&container.id).await {
-            Ok(AgentCheck::Passes) => None,
-            Ok(AgentCheck::NoResult) => {
+            Ok(HealthCheckResult::Passes) => None,
+            Ok(HealthCheckResult::NoResult) => {
                 Some("the sidecar agent has not checked its health yet".to_owned())
             }
-            Ok(AgentCheck::Fails(_))
-                if !self.must_pass_check(container) || self.is_standby(container).await =>
+            Ok(HealthCheckResult::Fails(_))
+                if !self.must_pass_agent_check(container) || self.is_standby(container).await =>
             {
                 None
             }
-            Ok(AgentCheck::Fails(evidence)) => {
+            Ok(HealthCheckResult::Fails(evidence)) => {
                 Some(format!("sidecar's health check failed: {evidence}"))
             }
             Err(error) if error.is_not_found() => Some(format!(
@@ -299,11 +299,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     /// Whether the agent's health check must pass. Its default check probes the exposed ports,
     /// which a worker may merely have inherited.
-    pub(super) fn must_pass_check(&self, container: &LocalContainer) -> bool {
+    pub(super) fn must_pass_agent_check(&self, container: &LocalContainer) -> bool {
         self.release.has_user_health_check(container) || !self.required_ports(container).is_empty()
     }
 
-    pub(super) fn listens_nowhere(&self, container: &LocalContainer) -> bool {
+    pub(super) fn listens_on_no_port(&self, container: &LocalContainer) -> bool {
         match self.engine.listening_sockets(container) {
             Some(listeners) => ports::reachable_ports(&listeners).is_empty(),
             None => self.required_ports(container).is_empty(),
@@ -343,8 +343,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let of_all = services
             .iter()
             .flat_map(|name| self.release.service(name).healthy_dependencies());
-        let awaited: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
-        let mut containers = self.containers(&awaited).await?;
+        let dependencies: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
+        let mut containers = self.containers(&dependencies).await?;
         containers.retain(|container| !container.health.is_passing());
         let subject = self.release.progress_label(services);
         let (began, timeout) = (Instant::now(), self.changes().options.timeout);
@@ -378,7 +378,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 "deploy {service} first; if it is already deployed, run this on {}",
                 self.release.plan.cluster.hostname
             ))
-            .run(format!("sidecar explain {service}"));
+            .with_command(format!("sidecar explain {service}"));
             return Err(Error::new(Exit::Unhealthy, problem));
         }
         Ok(())
@@ -408,7 +408,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         self.wait_until(POLL_INTERVAL, verdict).await
     }
 
-    async fn health_error(&self, container: &LocalContainer, symptom: HealthIssue) -> Error {
+    async fn health_error(&self, container: &LocalContainer, issue: HealthIssue) -> Error {
         let limit = format_duration(self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT));
         let late = |reason| match container.restarts {
             0 => format!("not healthy after {limit}: {reason}"),
@@ -417,7 +417,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 pluralize(count, "time")
             ),
         };
-        let (reason, remedy) = match symptom {
+        let (reason, remedy) = match issue {
             HealthIssue::Final(reason) => (reason, ""),
             HealthIssue::Pending(reason) => (late(reason), ""),
             HealthIssue::Port(reason) => (
@@ -475,7 +475,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         if !container.is_up() {
             return Some(stopped);
         }
-        let exit = describe_run(&last_run);
+        let exit = describe_last_exit(&last_run);
         Some(format!("the container {exit}, and Docker restarted it"))
     }
 }

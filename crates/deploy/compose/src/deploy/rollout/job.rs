@@ -51,7 +51,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
-        let Some(lock) = self.release.lock_service_of(job) else {
+        let Some(lock) = self.release.job_lock_service(job) else {
             self.begin_action(job, "start");
             return self
                 .compose_up(&[job], RecreatePolicy::ReplaceOutdated)
@@ -102,12 +102,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// is interrupted. There is a deadline only for a job that Docker keeps restarting.
     async fn await_job_exit(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
         let deadline = self.health_deadline();
-        let is_awaited = |container: &LocalContainer| {
+        let is_unfinished = |container: &LocalContainer| {
             container.is_up() || (container.is_running && Instant::now() < deadline)
         };
         let ended = async || {
             let containers = self.engine.containers(job).await?;
-            Ok((!containers.iter().any(is_awaited)).then_some(containers))
+            Ok((!containers.iter().any(is_unfinished)).then_some(containers))
         };
         self.wait_until(POLL_INTERVAL, ended).await
     }

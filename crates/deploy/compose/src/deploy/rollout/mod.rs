@@ -75,7 +75,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
             }
             Err(error) => {
                 let error = Box::pin(task.remove_failed_incoming_services(error)).await;
-                task.record_portless_starts().await;
+                task.record_new_portless_services().await;
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
         };
@@ -120,7 +120,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             self.record_step_start(step).await?;
             match step {
                 Step::Start(services) => {
-                    self.with_traffic_held_and_kept(
+                    self.hold_traffic_during_and_after(
                         &self.incoming_services(),
                         &[],
                         Box::pin(self.start_services(services)),
@@ -130,7 +130,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 Step::Check(services) => self.check_health(services).await?,
                 Step::Job(job) => self.run_job(job).await?,
                 Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
-                Step::Retire(orphan) => self.retire_orphan(orphan).await?,
+                Step::Retire(orphan) => self.stop_orphaned_service(orphan).await?,
                 Step::Remove { service, kept } => self.scale_down(service, *kept).await?,
             }
             self.end_action(ActionOutcome::Done);
@@ -178,7 +178,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let routed = self
             .fail_on_container_exit(&running, self.await_routes(&running))
             .await;
-        self.tolerate_unconfirmed(routed)?;
+        self.tolerate_unconfirmed_route(routed)?;
         self.watch_incoming_services(&running).await?;
         self.mark_passed(services, &running).await;
         Ok(())

@@ -54,7 +54,7 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
         watched.retain(|container| {
             let name = &container.service;
             (newcomers.contains(&&**name) || moving.contains(name))
-                && !self.listens_nowhere(container)
+                && !self.listens_on_no_port(container)
         });
         Box::pin(self.watch_calls(&watched)).await
     }

@@ -110,7 +110,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// After a failed run, records which of the services that it started for the first time listen
     /// on no port. The agent would otherwise probe such a worker at the ports that its image
     /// exposes, and report it as down.
-    pub(super) async fn record_portless_starts(&self) {
+    pub(super) async fn record_new_portless_services(&self) {
         let unfinished = Vec::from_iter(self.release_record_mut().unfinished.keys().cloned());
         for name in unfinished {
             if self.release_record_mut().ports.contains_key(&name)
@@ -261,8 +261,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         } else {
             &declared
         };
-        let is_news = earlier.open != *open || earlier.exposed != container.exposed;
-        if is_news
+        let ports_changed = earlier.open != *open || earlier.exposed != container.exposed;
+        if ports_changed
             && !meant.is_empty()
             && meant.is_disjoint(open)
             && !self.release.has_user_health_check(container)

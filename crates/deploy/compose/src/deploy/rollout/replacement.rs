@@ -51,7 +51,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Ok(new) => {
                 self.mark_passed(services, &new).await;
                 if replacement.strategy == Strategy::ViaTemporary {
-                    Box::pin(self.reclaim_addresses(name)).await?;
+                    Box::pin(self.replace_temporary_containers(name)).await?;
                 }
                 self.scale_down(name, self.release.replicas(name)).await
             }
@@ -118,7 +118,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let routed = self
             .fail_on_container_exit(&new, self.await_routes(&new))
             .await;
-        self.tolerate_unconfirmed(routed)?;
+        self.tolerate_unconfirmed_route(routed)?;
         self.watch_calls(&new).await?;
         self.fail_on_container_exit(&new, self.verify_stable(VerificationScope::Peers(services)))
             .await?;
@@ -174,16 +174,16 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Replaces the temporary containers with permanent ones, which get the IP addresses of the old
     /// containers. If the permanent containers fail, the temporary ones keep serving.
-    async fn reclaim_addresses(&self, name: &str) -> Result<(), Error> {
+    async fn replace_temporary_containers(&self, name: &str) -> Result<(), Error> {
         self.begin_finishing();
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
         // Remove the stopped containers: Compose would start them, and their names are needed.
         self.remove(&stopped).await?;
-        let missing = self.replicas_missing_at_cached_addresses(name, &serving);
+        let missing = self.vacant_cached_address_count(name, &serving);
         if missing == 0 {
-            self.transfer_names(name, &[], &serving).await;
+            self.transfer_container_names(name, &[], &serving).await;
             return Ok(());
         }
         let Err(error) = self.scale_up(name, &serving, missing).await else {
@@ -217,8 +217,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let added = self
             .with_traffic_held(&[name], serving, Box::pin(start))
             .await?;
-        self.transfer_names(name, &added, serving).await;
-        self.tolerate_unconfirmed(
+        self.transfer_container_names(name, &added, serving).await;
+        self.tolerate_unconfirmed_route(
             self.fail_on_container_exit(&added, self.await_routes(&added))
                 .await,
         )
@@ -227,7 +227,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Gives the new containers the names of the old ones, since other containers may call them by
     /// a name such as `shop-web-1`. Renaming does not confuse Compose, which keeps the replica
     /// number in a label.
-    async fn transfer_names(
+    async fn transfer_container_names(
         &self,
         service: &str,
         added: &[LocalContainer],
@@ -251,7 +251,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Gives recreated containers the names that [`RolloutTask::transfer_names`] gave their
+    /// Gives recreated containers the names that [`RolloutTask::transfer_container_names`] gave their
     /// predecessors. Compose would otherwise name each one after its replica number.
     pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
@@ -292,8 +292,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             return;
         };
         let stop = self.release.stop_first_notice(replacement);
-        let news = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
-        for (_, text) in StopFirst::summarize_by_reason(&news) {
+        let unannounced = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
+        for (_, text) in StopFirst::summarize_by_reason(&unannounced) {
             self.info(&text);
         }
     }

@@ -159,7 +159,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Stops an orphan (a service removed from the Compose file) to free its port, data or
     /// container name.
-    pub(super) async fn retire_orphan(&self, name: &str) -> Result<(), Error> {
+    pub(super) async fn stop_orphaned_service(&self, name: &str) -> Result<(), Error> {
         let containers = self.engine.containers(name).await?;
         if !containers
             .iter()
@@ -223,10 +223,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         };
         // New containers that do not conflict with the old ones keep serving until those are
         // restored.
-        let (in_the_way, beside): (Vec<_>, Vec<_>) = others.into_iter().partition(|new| {
+        let (conflicting, beside): (Vec<_>, Vec<_>) = others.into_iter().partition(|new| {
             !starts_first || has_old_address(new) || conflicts_with_predecessors(new, &old)
         });
-        self.drain_and_remove(&in_the_way).await?;
+        self.drain_and_remove(&conflicting).await?;
         self.warn_if_failed(
             self.engine
                 .update_mounted_files(services, DeployPhase::Rollback),
@@ -320,7 +320,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let (drained, stopped): (Vec<_>, Vec<_>) =
             old.iter().cloned().partition(Predecessor::is_running);
         for predecessor in &drained {
-            self.end_own_drain(&predecessor.container).await?;
+            self.undrain_unless_user_drained(&predecessor.container)
+                .await?;
         }
         if stopped.is_empty() {
             return Ok(());
@@ -345,12 +346,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Err(error) => return Err(error),
         }
         self.resume_traffic(&started).await?;
-        self.tolerate_unconfirmed(self.await_routes(&started).await)
+        self.tolerate_unconfirmed_route(self.await_routes(&started).await)
     }
 
     async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         for container in containers {
-            self.end_own_drain(container).await?;
+            self.undrain_unless_user_drained(container).await?;
             self.end_traffic_holds(&[&container.service]).await?;
         }
         Ok(())
@@ -400,7 +401,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 Some(snapshot) => snapshot,
                 None => self.save_snapshot(&predecessor.container).await?,
             };
-            predecessor.snapshot = Some(snapshot.without_files());
+            predecessor.snapshot = Some(snapshot.with_original_image());
         }
         self.drain_and_remove(failed).await?;
         self.restart_predecessors(&stopped).await
@@ -413,7 +414,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     ) -> Error {
         self.end_action(ActionOutcome::from_result(&undone));
         match undone {
-            Ok(outcome) => error.with_outcome(&outcome),
+            Ok(outcome) => error.prepend_to_remedy(&outcome),
             Err(second) => error.fix(format!(
                 "the rollback failed too ({second}); run the command again"
             )),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api_types::{Instance, TurnOutcome, WaitOutcome};
+use api_types::{DeployLockOutcome, Instance, WaitOutcome};
 use futures_util::future::join_all;
 use problem::{Error, Exit, Problem};
 use sys::text::{format_list, pluralize, values::format_duration};
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Time for all hosts to confirm a route or a drain.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+const ROUTE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry while the agent is unreachable, as during a restart.
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Drain timeout for connections to a service's last instance. It is short because they may be
@@ -78,23 +78,23 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         } else {
             LAST_INSTANCE_CONNECTION_TIMEOUT
         });
-        let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
+        let timeout = ROUTE_CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
         let drain = |idle| {
             self.agent
-                .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
+                .drain(&container.id, timeout, ROUTE_CONFIRMATION_TIMEOUT, idle)
         };
-        let mut commanded = match self.retry_agent_request(|| drain(idle)).await {
+        let mut drain_result = match self.retry_agent_request(|| drain(idle)).await {
             // The container is not an instance, so no host routes to it.
             Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
-        let unconfirmed = commanded.applied.take().unwrap_or_default().unconfirmed;
+        let unconfirmed = drain_result.applied.take().unwrap_or_default().unconfirmed;
         while unconfirmed.is_empty()
             && idle < grace_period.min(LAST_INSTANCE_REQUEST_TIMEOUT_MAX)
-            && commanded.connections.is_some_and(|count| count > 0)
+            && drain_result.connections.is_some_and(|count| count > 0)
             && self.has_unanswered_requests(container).await
         {
-            commanded = self
+            drain_result = self
                 .retry_agent_request(|| drain(LAST_INSTANCE_CONNECTION_TIMEOUT))
                 .await?;
             idle += LAST_INSTANCE_CONNECTION_TIMEOUT;
@@ -107,7 +107,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 format_list(&unconfirmed)
             ));
         }
-        if let Some(count) = commanded.connections.filter(|count| *count > 0) {
+        if let Some(count) = drain_result.connections.filter(|count| *count > 0) {
             let text = format!(
                 "{name} still has {} after {}",
                 pluralize(count, "open connection"),
@@ -146,7 +146,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     /// Undrains a container, unless an operator drained it before this run.
-    pub(super) async fn end_own_drain(&self, container: &LocalContainer) -> Result<(), Error> {
+    pub(super) async fn undrain_unless_user_drained(
+        &self,
+        container: &LocalContainer,
+    ) -> Result<(), Error> {
         let was_drained = self
             .release
             .instance(container)
@@ -168,7 +171,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let outcome = self
-            .with_traffic_held_and_kept(services, earlier, task)
+            .hold_traffic_during_and_after(services, earlier, task)
             .await?;
         self.end_traffic_holds(services).await?;
         Ok(outcome)
@@ -176,7 +179,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Like [`RolloutTask::with_traffic_held`], but keeps withholding traffic after `task`
     /// succeeds, for the next step.
-    pub(super) async fn with_traffic_held_and_kept<T>(
+    pub(super) async fn hold_traffic_during_and_after<T>(
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
@@ -199,13 +202,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             ),
             taken => taken?,
         }
-        with_renewal(hold, task).await
+        with_lease_renewal(hold, task).await
     }
 
     pub(super) async fn end_traffic_holds(&self, services: &[&str]) -> Result<(), Error> {
         for service in self.announced_names(services) {
             ignore_not_found(
-                self.retry_agent_request(|| self.agent.end_hold(&service))
+                self.retry_agent_request(|| self.agent.end_traffic_hold(&service))
                     .await,
             )?;
         }
@@ -224,7 +227,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Whether the container is announced to the cluster. One started by plain Compose is not, even
     /// if its successor will be.
-    pub(super) fn is_instance(&self, container: &LocalContainer) -> bool {
+    pub(super) fn is_announced_instance(&self, container: &LocalContainer) -> bool {
         container.has_labels && self.release.is_announced(&container.service)
     }
 
@@ -232,8 +235,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) async fn await_routes(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
         containers.retain(|container| {
-            self.is_instance(container)
-                && (self.must_pass_check(container) || !self.listens_nowhere(container))
+            self.is_announced_instance(container)
+                && (self.must_pass_agent_check(container) || !self.listens_on_no_port(container))
         });
         if !containers.is_empty() {
             self.begin_action(
@@ -253,13 +256,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let own = instances
             .iter()
             .find(|instance| instance.id == container.id);
-        if let Some(reason) = own.and_then(|own| reason_without_route(own, &instances)) {
+        if let Some(reason) = own.and_then(|own| unrouted_reason(own, &instances)) {
             self.warn(&format!("{name} {reason}"));
             return Ok(());
         }
         let wait = || {
             self.agent
-                .wait_until_routed(&container.id, CONFIRMATION_TIMEOUT)
+                .wait_until_routed(&container.id, ROUTE_CONFIRMATION_TIMEOUT)
         };
         let waited = self.retry_agent_request(wait).await?;
         if !waited.unconfirmed.is_empty() {
@@ -301,7 +304,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Turns the error that some hosts did not confirm a route into a warning. Use this only when
     /// no old container is still serving.
-    pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
+    pub(super) fn tolerate_unconfirmed_route(
+        &self,
+        routed: Result<(), Error>,
+    ) -> Result<(), Error> {
         match routed {
             Err(error) if error.exit == Exit::Unrouted => {
                 self.warn_if_failed(Err(error));
@@ -324,7 +330,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let name = self.release.qualified_name(service);
         self.begin_action(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
-        let outcome = with_renewal(
+        let outcome = with_lease_renewal(
             async || self.agent.acquire_lock(&name).await.map(drop),
             task,
         )
@@ -338,13 +344,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn await_lock(&self, name: &str) -> Result<(), Error> {
         let mut deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let granted = async || {
-            let turn = self
+            let lock_reply = self
                 .retry_agent_request(|| self.agent.acquire_lock(name))
                 .await?;
-            let reason = turn.reason.unwrap_or_default();
-            match turn.outcome {
-                TurnOutcome::Granted => return Ok(Some(())),
-                TurnOutcome::Held => deadline = Instant::now() + AGENT_RESTART_TIMEOUT,
+            let reason = lock_reply.reason.unwrap_or_default();
+            match lock_reply.outcome {
+                DeployLockOutcome::Granted => return Ok(Some(())),
+                DeployLockOutcome::Held => deadline = Instant::now() + AGENT_RESTART_TIMEOUT,
                 _ if Instant::now() < deadline => {}
                 _ => return Err(Error::msg(reason)),
             }
@@ -387,20 +393,20 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         request: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
         let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
-        let answer = async || match request().await {
+        let attempt = async || match request().await {
             Err(error) if is_agent_unavailable(&error) && Instant::now() < deadline => {
                 self.show_detail(&error.to_string());
                 Ok(None)
             }
             outcome => outcome.map(Some),
         };
-        self.wait_until(POLL_INTERVAL, answer).await
+        self.wait_until(POLL_INTERVAL, attempt).await
     }
 }
 
 /// Runs `task` while periodically renewing a hold or lock. A renewal is never cancelled, so none
 /// can arrive after this function returns.
-async fn with_renewal<T>(
+async fn with_lease_renewal<T>(
     renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
 ) -> T {
@@ -433,7 +439,7 @@ fn ignore_not_found(outcome: Result<(), Error>) -> Result<(), Error> {
 
 /// Explains why some hosts will not route to a healthy instance. The text follows the container's
 /// name in a message.
-fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
+fn unrouted_reason(own: &Instance, all: &[Instance]) -> Option<&'static str> {
     let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
     if own.is_draining() {
         Some(

@@ -64,11 +64,11 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
     }
 
     pub(super) fn show_detail(&self, detail: &str) {
-        self.rollout.progress.detail(self.number, detail);
+        self.rollout.progress.show_detail(self.number, detail);
     }
 
-    pub(super) fn end_action(&self, ending: ActionOutcome<'_>) {
-        self.rollout.progress.end(self.number, ending);
+    pub(super) fn end_action(&self, outcome: ActionOutcome<'_>) {
+        self.rollout.progress.end(self.number, outcome);
     }
 
     pub(super) fn warn(&self, text: &str) {

@@ -15,7 +15,9 @@ use crate::{
     },
     output::{NO_REQUESTS_REASON, WATCH_CALLS_ACTION},
     project::LocalContainer,
-    rules::verification::{ErrorRateVerdict, MORE_CALLS_TIMEOUT, describe_calls, sum_calls},
+    rules::verification::{
+        ErrorRateVerdict, INCONCLUSIVE_CALLS_TIMEOUT, describe_calls, sum_calls,
+    },
 };
 
 /// Maximum interval between queries to all hosts for their call counts.
@@ -36,7 +38,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// port. If errors occur, waits longer for enough calls to decide.
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
-        callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
+        callable.retain(|container| !container.is_stand_in && !self.listens_on_no_port(container));
         let time = self.watch_period(&callable) / 2;
         if time.is_zero() {
             return Ok(());
@@ -52,7 +54,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let tally = self.evaluate_calls(&callable, &peers).await?;
             self.show_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
             let end = if tally.inconclusive_reason.is_some() {
-                until + MORE_CALLS_TIMEOUT
+                until + INCONCLUSIVE_CALLS_TIMEOUT
             } else {
                 until
             };
@@ -68,7 +70,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .iter()
             .any(|container| !container.published.is_empty());
         let is_direct = callable.iter().any(|container| container.is_direct);
-        let doubt = tally.inconclusive_reason.or_else(|| match tally.total {
+        let inconclusive_reason = tally.inconclusive_reason.or_else(|| match tally.total {
             0 if is_direct => Some(format!(
                 "{NO_REQUESTS_REASON}; SidecarDirect bypasses sidecar"
             )),
@@ -79,7 +81,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             _ => None,
         });
         self.end_action(
-            doubt
+            inconclusive_reason
                 .as_deref()
                 .map_or(ActionOutcome::Done, ActionOutcome::Inconclusive),
         );
@@ -109,7 +111,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let (new, old): (Vec<_>, Vec<_>) = instances
                 .iter()
                 .partition(|one| is_watched(&one.id) || has_passed(&one.id));
-            let error_limit = error_limit(&old);
+            let error_limit = error_rate_limit(&old);
             self.changes_mut()
                 .error_limits
                 .insert(name.clone(), error_limit);
@@ -146,7 +148,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
 /// Returns the highest acceptable error rate. It is based on the best old instance, since others
 /// may be left from a failed deploy.
-fn error_limit(old: &[&InstanceCallStats]) -> f64 {
+fn error_rate_limit(old: &[&InstanceCallStats]) -> f64 {
     let shares = old.iter().filter_map(|instance| instance.error_share);
     shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_RATE_MARGIN
 }
@@ -166,7 +168,7 @@ mod tests {
             (0.9, 100, 100, ErrorRateVerdict::Acceptable),
             (1.0, 50, 100, ErrorRateVerdict::Acceptable),
         ] {
-            let error_limit = error_limit(&[&InstanceCallStats {
+            let error_limit = error_rate_limit(&[&InstanceCallStats {
                 error_share: Some(old_share),
                 ..InstanceCallStats::default()
             }]);

@@ -1,6 +1,6 @@
 //! Reports deploy events to the agent, and rechecks the services that have already passed.
 
-use api_types::Behaviour;
+use api_types::PreDeployBehaviour;
 use deploy_state::{Baseline, DeployEvent};
 use problem::Error;
 use tokio::time::Instant;
@@ -49,13 +49,15 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
         let own = statuses.into_iter().find(|own| own.service == service);
         match own.map(|own| own.baseline) {
-            Some(baseline) if !matches!(baseline.behaviour, Behaviour::Other(_)) => baseline,
+            Some(baseline) if !matches!(baseline.behaviour, PreDeployBehaviour::Other(_)) => {
+                baseline
+            }
             _ if self.release_record_mut().predecessors(service).is_empty() => {
-                Behaviour::Absent.into()
+                PreDeployBehaviour::Absent.into()
             }
             _ => Baseline {
                 is_replaced: true,
-                ..Behaviour::Steady.into()
+                ..PreDeployBehaviour::Steady.into()
             },
         }
     }
@@ -101,16 +103,16 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let mut statuses = self.retry_agent_request(compare).await?;
             statuses
                 .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
-            let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
+            let Some(wait_reason) = verification.evaluate(&statuses, began.elapsed())? else {
                 return Ok(Some(statuses));
             };
             if !std::mem::replace(&mut is_waiting, true) {
                 self.begin_action(
-                    &doubt.status.service,
-                    &format!("wait until it is stable on {}", doubt.status.host),
+                    &wait_reason.status.service,
+                    &format!("wait until it is stable on {}", wait_reason.status.host),
                 );
             }
-            self.show_detail(&doubt.reason);
+            self.show_detail(&wait_reason.reason);
             Ok(None)
         };
         self.end_action(ActionOutcome::Done);

@@ -18,7 +18,7 @@ use crate::{
     override_file::unmanaged::is_stray_container,
     plan,
     project::MountRecord,
-    rules::{CopyMode, data::decide_data_placement},
+    rules::{DataCopyMode, data::decide_data_placement},
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -226,9 +226,9 @@ impl ClusterModel {
                 .map(|(plan, containers)| preflight::data_facts(plan, self.name, containers)),
         );
         let copying = if flag == UpFlag::MoveData {
-            CopyMode::Requested
+            DataCopyMode::Requested
         } else {
-            CopyMode::No
+            DataCopyMode::No
         };
         let decision = decide_data_placement(self.name, &facts, copying, FixWording::Up);
         for check in &decision.failed_checks {

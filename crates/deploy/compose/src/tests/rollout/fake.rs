@@ -12,7 +12,8 @@ use std::{
 };
 
 use api_types::{
-    Commanded, DeployProgress, DifferenceKind, Instance, Turn, TurnOutcome, WaitOutcome, Waited,
+    DeployLockOutcome, DeployLockResponse, DeployProgress, DifferenceKind, DrainResponse, Instance,
+    WaitOutcome, WaitResponse,
 };
 use catalog::Timestamp;
 use deploy_state::{DeployEvent, Difference, ServiceStatus};
@@ -24,7 +25,8 @@ use tokio::{sync::Notify, task::yield_now, time::Instant};
 use crate::{
     deploy::{
         effects::{
-            ActionOutcome, Agent, AgentCheck, Engine, InstanceCallStats, Progress, RecreatePolicy,
+            ActionOutcome, Agent, Engine, HealthCheckResult, InstanceCallStats, Progress,
+            RecreatePolicy,
         },
         record::ReleaseRecord,
         snapshots::Snapshot,
@@ -492,12 +494,12 @@ impl Agent for Fake<'_> {
         Ok(instances)
     }
 
-    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error> {
+    async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error> {
         let listeners = self.listening_sockets(self.call("check").await?.get(id)?);
         Ok(if listeners.unwrap_or_default().is_empty() {
-            AgentCheck::Fails("refused".into())
+            HealthCheckResult::Fails("refused".into())
         } else {
-            AgentCheck::Passes
+            HealthCheckResult::Passes
         })
     }
 
@@ -531,7 +533,7 @@ impl Agent for Fake<'_> {
         _: Duration,
         _: Duration,
         _: Duration,
-    ) -> Result<Commanded, Error> {
+    ) -> Result<DrainResponse, Error> {
         self.call("drain").await?.drained.insert(id.to_owned());
         Ok(serde_json::from_value(
             json!({ "id": id, "name": "", "hostname": "here", "status": "Draining" }),
@@ -544,9 +546,12 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn wait_until_routed(&self, id: &str, _: Duration) -> Result<Waited, Error> {
-        let passes = matches!(self.health_check_result(id).await?, AgentCheck::Passes);
-        Ok(Waited {
+    async fn wait_until_routed(&self, id: &str, _: Duration) -> Result<WaitResponse, Error> {
+        let passes = matches!(
+            self.health_check_result(id).await?,
+            HealthCheckResult::Passes
+        );
+        Ok(WaitResponse {
             outcome: if passes {
                 WaitOutcome::Confirmed
             } else {
@@ -568,7 +573,7 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn end_hold(&self, service: &str) -> Result<(), Error> {
+    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error> {
         self.call("end_hold").await?.holds.remove(service);
         Ok(())
     }
@@ -603,9 +608,9 @@ impl Agent for Fake<'_> {
             .collect())
     }
 
-    async fn acquire_lock(&self, _: &str) -> Result<Turn, Error> {
-        self.call("take_turn").await.map(|_| Turn {
-            outcome: TurnOutcome::Granted,
+    async fn acquire_lock(&self, _: &str) -> Result<DeployLockResponse, Error> {
+        self.call("take_turn").await.map(|_| DeployLockResponse {
+            outcome: DeployLockOutcome::Granted,
             reason: None,
         })
     }
@@ -620,7 +625,7 @@ impl Progress for Fake<'_> {
         self.warn(&format!("{subject}: {action}"));
     }
 
-    fn detail(&self, _: usize, _: &str) {}
+    fn show_detail(&self, _: usize, _: &str) {}
 
     fn end(&self, _: usize, ending: ActionOutcome<'_>) {
         if let ActionOutcome::Inconclusive(reason) = ending {
@@ -636,7 +641,7 @@ impl Progress for Fake<'_> {
         self.warn(text);
     }
 
-    fn is_live(&self) -> bool {
+    fn shows_details_live(&self) -> bool {
         false
     }
 

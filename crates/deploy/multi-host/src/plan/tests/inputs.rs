@@ -2,7 +2,7 @@ use super::{
     moves::{moving, separate_disks},
     *,
 };
-use crate::messages::{Access, HostFiles, MountDigest, MountInput};
+use crate::messages::{HostFiles, MountAccess, MountDigest, MountInput};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
 fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<Host> {
@@ -59,11 +59,11 @@ fn new_host_is_refused_until_it_gets_the_files() {
     assert_eq!(outcome(true, false, |_, _| {}), "refusal");
     assert_eq!(outcome(false, true, |_, _| {}), "copy");
     assert_eq!(
-        outcome(false, true, |old, _| old.access = Access::Config),
+        outcome(false, true, |old, _| old.access = MountAccess::Config),
         "move"
     );
     assert_eq!(
-        outcome(true, true, |old, _| old.access = Access::Config),
+        outcome(true, true, |old, _| old.access = MountAccess::Config),
         "copy"
     );
 }
@@ -143,8 +143,8 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
             ..Service::default()
         });
         for (service, source, access) in [
-            ("app", "/storage", Access::Data),
-            ("proxy", "/storage/public", Access::ReadOnly),
+            ("app", "/storage", MountAccess::Data),
+            ("proxy", "/storage/public", MountAccess::ReadOnly),
         ] {
             host.report.inputs.push(MountInput {
                 mount: DataMount {

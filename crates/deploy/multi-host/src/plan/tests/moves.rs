@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
     plan::{
-        moves::{self, MountLocation, Move, Storage},
+        moves::{self, HostStorage, MountLocation, Move},
         rollback::FailedRun,
     },
 };
@@ -36,7 +36,7 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
     }
 }
 
-impl Storage for Disks {
+impl HostStorage for Disks {
     fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
@@ -289,7 +289,7 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     let severity = |hosts, moves_data, skipped: &[String]| {
         let options = with_move_data(moves_data);
         Some(
-            placement::check_empty_starts(
+            placement::check_starts_without_data(
                 hosts,
                 &UpOptions {
                     skip: skipped.to_vec(),

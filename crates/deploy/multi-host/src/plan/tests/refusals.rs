@@ -190,7 +190,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: the old host is skipped",
-            placement::check_empty_starts(&hosts[1..], &options),
+            placement::check_starts_without_data(&hosts[1..], &options),
         ),
         section(
             "Placement: after `docker compose down`",
@@ -277,7 +277,7 @@ fn files() -> String {
         ),
         section(
             "Down: an unrelated project",
-            name::conflict_with_hosts(checkout, &hosts),
+            name::unrelated_project_error(checkout, &hosts),
         ),
     ]
     .concat()

@@ -13,14 +13,16 @@ use compose::{
     rules::{Action, DataState},
 };
 use deploy_state::containers::{DeployedContainer, RunState};
-use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
+use deploy_state::{
+    DeployEvent, DeployRecord, DesiredDeployState, DesiredServiceState, ServiceStatus,
+};
 use problem::Error;
 use sys::lock;
 
 use crate::{
     messages::{
-        Container, DataMount, DiskUsage, HostDescription, HostReport, HostWork, ImageHistory,
-        ProtocolRevision, Request, Service, Teardown,
+        Container, DataMount, DiskUsage, HostDescription, HostReport, ImageHistory,
+        PendingHostWork, ProtocolRevision, Request, Service, Teardown,
     },
     transport::{
         Frame, Session,
@@ -188,7 +190,7 @@ impl FakeCluster {
                 return vec![Frame::from_message(&[""; 0])];
             }
             Request::Begin { revision, .. } => {
-                let goal = DeployGoal {
+                let goal = DesiredDeployState {
                     revision: Some(revision),
                     ..self.goal(index)
                 };
@@ -300,21 +302,21 @@ impl FakeCluster {
         }
     }
 
-    fn work(&self, index: usize) -> HostWork {
+    fn work(&self, index: usize) -> PendingHostWork {
         let host = &self.hosts[index];
         let action = |name: &String| match host.running.get(name) {
             None => Some((name.clone(), Action::Start)),
             Some(version) => (*version != self.version || host.broken.contains_key(name))
                 .then(|| (name.clone(), Action::Replace)),
         };
-        HostWork {
+        PendingHostWork {
             actions: host.session.checked.iter().filter_map(action).collect(),
             has_more: host.placed != host.session.checked,
-            ..HostWork::default()
+            ..PendingHostWork::default()
         }
     }
 
-    fn goal(&self, index: usize) -> DeployGoal {
+    fn goal(&self, index: usize) -> DesiredDeployState {
         let (host, work) = (&self.hosts[index], self.work(index));
         let service = |name: &String| {
             let is_placed = host.session.checked.contains(name);
@@ -322,25 +324,25 @@ impl FakeCluster {
                 .running
                 .get(name)
                 .filter(|version| **version != self.version);
-            let goal = ServiceGoal {
+            let goal = DesiredServiceState {
                 replicas: is_placed.into(),
                 has_work: !is_placed || work.actions.iter().any(|(other, _)| other == name),
                 outdated: old
                     .iter()
                     .map(|version| format!("{name}-{version}"))
                     .collect(),
-                ..ServiceGoal::default()
+                ..DesiredServiceState::default()
             };
             (name.clone(), goal)
         };
-        DeployGoal {
+        DesiredDeployState {
             services: host
                 .running
                 .keys()
                 .chain(&host.session.checked)
                 .map(service)
                 .collect(),
-            ..DeployGoal::default()
+            ..DesiredDeployState::default()
         }
     }
 

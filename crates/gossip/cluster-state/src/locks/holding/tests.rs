@@ -112,7 +112,7 @@ fn silent_grantor_delays_no_unrelated_lock() {
         ..Job::default()
     };
     rig.seen.jobs.by_name.insert("blog/build".to_owned(), ended);
-    rig.holding.handle_jobs(&rig.seen);
+    rig.holding.handle_jobs_changed(&rig.seen);
     assert_eq!(rig.pass(Duration::ZERO), [unlock("blog/build")]);
 
     assert!(delayed_rx.try_recv().is_err());
@@ -152,7 +152,7 @@ fn lock_of_the_previous_agent_is_released_once_its_job_had_time_to_start() {
         .by_name
         .insert("blog/build".to_owned(), Job::default());
     rig.seen.jobs.existing.insert("blog/build".to_owned());
-    rig.holding.handle_jobs(&rig.seen);
+    rig.holding.handle_jobs_changed(&rig.seen);
     assert_eq!(rig.pass(Duration::ZERO), []);
     assert_eq!(rig.pass(IDLE_JOB_SCAN_INTERVAL), [unlock("blog/build")]);
     assert_eq!(rig.pass(IDLE_JOB_SCAN_INTERVAL), []);

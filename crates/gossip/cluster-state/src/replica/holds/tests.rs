@@ -14,7 +14,7 @@ fn web(host: &str, id: &str, status: Status) -> Service {
     let mut record = service(host, id, 100, status);
     record.name = WEB.to_owned();
     record.ports = None;
-    record.traits.set_project("web");
+    record.tags.set_project("web");
     record
 }
 
@@ -26,7 +26,7 @@ fn find(replica: &mut Replica, id: &str, status: Status) {
         container_names: Vec::new(),
     };
     replica.handle_local_update(update, now(100));
-    replica.review_holds(now(100));
+    replica.reevaluate_holds(now(100));
 }
 
 fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooManyHolds> {
@@ -45,7 +45,7 @@ fn holding() -> Replica {
 }
 
 fn status_at(replica: &mut Replica, second: u64) -> Status {
-    replica.review_holds(now(second));
+    replica.reevaluate_holds(now(second));
     replica.record("me", "new").unwrap().status
 }
 
@@ -67,7 +67,7 @@ fn held_instance_serves_when_no_other_can_and_then_goes_on() {
     for end in [Unhealthy, Draining] {
         let mut replica = holding();
         let mut copy = web("b", "copy", Alive);
-        copy.traits.set_has_data();
+        copy.tags.set_has_data();
         replica.merge_remote(copy, now(100));
         replica.merge_remote(web("c", "other", Alive), now(100));
         find(&mut replica, "old", end);

@@ -8,7 +8,7 @@ use health::LocalUpdate;
 
 use super::super::{Kind, ReplicaEffects, tests::TestReplica};
 use super::*;
-use crate::test_cluster::{checked, now, service};
+use crate::test_cluster::{checked_update, now, service};
 
 /// Three replicas that receive all of each other's records. The first two are both named `twin`.
 struct NameConflictCluster {
@@ -54,7 +54,7 @@ impl NameConflictCluster {
         let mut service = service(name, id, 0, Status::Alive);
         // The two hosts named `twin` run different containers, even with the same ID.
         service.image = format!("of-{host}");
-        let effects = self.replicas[host].local(checked(service), now(self.at));
+        let effects = self.replicas[host].local(checked_update(service), now(self.at));
         self.deliver(host, effects);
     }
 
@@ -69,7 +69,7 @@ impl NameConflictCluster {
     fn deliver(&mut self, from: usize, effects: ReplicaEffects) {
         let mut in_transit = vec![(from, effects)];
         while let Some((from, effects)) = in_transit.pop() {
-            self.foreign[from] += effects.foreign.len();
+            self.foreign[from] += effects.name_conflict_records.len();
             for record in effects.broadcasts {
                 self.records_sent += 1;
                 assert!(self.records_sent < 10_000, "endless refutations");
@@ -215,5 +215,11 @@ fn forgotten_tombstones_are_written_again() {
     let effects = replica.remote(service("twin", "old", 200, Status::Alive), now(late));
     assert_eq!(effects.broadcasts[0].status, Status::Tombstone);
     let effects = replica.remote(service("twin", "new", late - 60, Status::Alive), now(late));
-    assert_eq!((effects.broadcasts.len(), effects.foreign.len()), (0, 1));
+    assert_eq!(
+        (
+            effects.broadcasts.len(),
+            effects.name_conflict_records.len()
+        ),
+        (0, 1)
+    );
 }

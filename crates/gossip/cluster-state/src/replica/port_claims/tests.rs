@@ -14,7 +14,7 @@ use routes::Routes;
 use crate::{
     drains::DrainOperation,
     state_machine::ClusterMachine,
-    test_cluster::{STEP, TestCluster, checked, member, service},
+    test_cluster::{TIME_STEP, TestCluster, checked_update, member, service},
 };
 
 const PORT: u16 = 5432;
@@ -72,27 +72,29 @@ impl PortCluster {
     }
 
     fn start_container(&mut self, host: usize, record: Service) {
-        self.lab.local(host, unchecked(&record));
+        self.lab.apply_local_update(host, unchecked(&record));
         self.run_steps(2);
-        self.lab.local(host, checked(record.clone()));
+        self.lab
+            .apply_local_update(host, checked_update(record.clone()));
         self.containers.insert(record.id.clone(), (host, record));
     }
 
     fn check(&mut self, id: &str, status: Status) {
         let (host, record) = self.containers.get_mut(id).unwrap();
         record.status = status;
-        self.lab.local(*host, checked(record.clone()));
+        self.lab
+            .apply_local_update(*host, checked_update(record.clone()));
     }
 
     fn remove(&mut self, id: &str) {
         let (host, _) = self.containers.remove(id).unwrap();
-        self.lab.stop(host, id);
+        self.lab.stop_service(host, id);
     }
 
     fn drain(&mut self, id: &str) {
         let order = DrainOperation::Drain { timeout: None };
         let drain = |core: &mut ClusterMachine, now| core.apply_drain_command(id, order, now);
-        self.lab.command(self.containers[id].0, drain).unwrap();
+        self.lab.with_machine(self.containers[id].0, drain).unwrap();
         self.run(1);
     }
 
@@ -100,7 +102,7 @@ impl PortCluster {
     /// check them a little later.
     fn restart(&mut self, hosts: &[usize], says_farewell: bool, keeps_files: bool) {
         for &host in hosts.iter().filter(|_| says_farewell) {
-            self.lab.command(host, ClusterMachine::deregister_all);
+            self.lab.with_machine(host, ClusterMachine::deregister_all);
         }
         self.run_steps(2);
         for &host in hosts {
@@ -111,31 +113,34 @@ impl PortCluster {
         for &host in hosts {
             let own = self.containers.values().filter(|(at, _)| *at == host);
             for (_, record) in own {
-                self.lab.local(host, unchecked(record));
+                self.lab.apply_local_update(host, unchecked(record));
             }
             self.lab
-                .local(host, LocalUpdate::Listed(SourceName::Static));
+                .apply_local_update(host, LocalUpdate::Listed(SourceName::Static));
             let other = all.clone().find(|other| *other != host);
             if let Some(through) = seed.or(other) {
                 self.lab.rejoin(host, through);
             }
             self.run_steps(1);
-            self.lab.command(host, ClusterMachine::first_join_attempted);
+            self.lab
+                .with_machine(host, ClusterMachine::first_join_attempted);
         }
         for &host in hosts {
             self.run_steps(5);
             let own = self.containers.values().filter(|(at, _)| *at == host);
             for (_, record) in own {
-                self.lab.local(host, checked(record.clone()));
+                self.lab
+                    .apply_local_update(host, checked_update(record.clone()));
             }
         }
         self.run(7);
     }
 
     fn add_host(&mut self) {
-        let host = self.lab.start(0);
+        let host = self.lab.add_unjoined_host(0);
         self.lab.join(host, 0);
-        self.lab.command(host, ClusterMachine::first_join_attempted);
+        self.lab
+            .with_machine(host, ClusterMachine::first_join_attempted);
         self.run(2);
     }
 
@@ -147,7 +152,7 @@ impl PortCluster {
         for _ in 0..steps {
             let versions = self.versions();
             self.lab.shuffle_messages(&mut self.rng);
-            self.lab.run(STEP);
+            self.lab.run(TIME_STEP);
             if self.forbidden.is_some() && versions != self.versions() {
                 let owners = self.owners();
                 assert!(
@@ -306,7 +311,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
             service: world.container(0, "shop-1", 1, Status::Unhealthy),
             ended: Timestamp::EPOCH,
         };
-        world.lab.local(0, crashed);
+        world.lab.apply_local_update(0, crashed);
         world.run(shown_for);
         world.start(1, "wiki-1", 2, Status::Alive);
         world.run(1);
@@ -323,7 +328,7 @@ fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
         service: world.container(0, "shop-1", 100, Status::Unhealthy),
         ended: Timestamp::EPOCH.plus(Duration::from_secs(200)),
     };
-    world.lab.local(0, crashed);
+    world.lab.apply_local_update(0, crashed);
     world.run(150);
     world.check("shop-1", Status::Alive);
     world.run(1);
@@ -337,13 +342,15 @@ fn owner_that_announces_no_port_keeps_it_until_a_minute_after_its_end() {
         ports: Some(Vec::new()),
         ..world.container(0, "shop-1", 100, Status::Unhealthy)
     };
-    world.lab.local(0, checked(portless.clone()));
+    world
+        .lab
+        .apply_local_update(0, checked_update(portless.clone()));
     world.run(150);
     world.check("shop-1", Status::Alive);
     world.run(1);
     world.expect(Some("shop"));
 
-    world.lab.local(0, checked(portless));
+    world.lab.apply_local_update(0, checked_update(portless));
     world.run(100);
     world.remove("shop-1");
     world.run(58);
@@ -396,13 +403,13 @@ fn age_decides_against_an_agent_that_never_waits() {
     // The record of `wiki` as a released agent writes it.
     let wiki = world.containers["wiki-1"].1.clone();
     world.remove("wiki-1");
-    world.lab.command(0, ClusterMachine::deregister_all);
+    world.lab.with_machine(0, ClusterMachine::deregister_all);
     world.lab.restart(0, false);
     let meta = r#"{"Generation":1,"Queries":2}"#;
     let joined = Event::Joined(member("old", 9, meta));
     world
         .lab
-        .command(0, |core, now| core.handle_gossip_event(joined, now));
+        .with_machine(0, |core, now| core.handle_gossip_event(joined, now));
     let record = Service {
         hostname: "old".into(),
         ..wiki
@@ -412,8 +419,10 @@ fn age_decides_against_an_agent_that_never_waits() {
         .receive(0, catalog::json::encode_service(&record).into());
     world
         .lab
-        .local(0, checked(world.containers["shop-1"].1.clone()));
-    world.lab.command(0, ClusterMachine::first_join_attempted);
+        .apply_local_update(0, checked_update(world.containers["shop-1"].1.clone()));
+    world
+        .lab
+        .with_machine(0, ClusterMachine::first_join_attempted);
     world.run(7);
     assert_eq!(world.routes(0).by_port[&PORT].service, "shop");
 }
@@ -526,7 +535,7 @@ fn any_clock_errors() -> impl Strategy<Value = [i64; 3]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(16, 256)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::quick_or_full_suite(16, 256)))]
 
     #[test]
     fn owner_keeps_its_port_in_every_order_of_events(

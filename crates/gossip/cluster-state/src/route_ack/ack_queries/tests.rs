@@ -29,7 +29,7 @@ fn stamp(seconds: u64) -> Timestamp {
 fn expected(stamp: Timestamp, is_routed: Option<bool>) -> ExpectedRecord {
     ExpectedRecord {
         key: ("us".into(), "1".into()),
-        stamp,
+        timestamp: stamp,
         is_routed,
     }
 }
@@ -38,19 +38,19 @@ fn version(stamp: Timestamp) -> Vec<ExpectedRecord> {
     vec![expected(stamp, None)]
 }
 
-fn stored(stamp: Timestamp) -> Option<StoredRecord> {
-    Some(StoredRecord {
-        stamp,
+fn stored(stamp: Timestamp) -> Option<RecordRoutingState> {
+    Some(RecordRoutingState {
+        timestamp: stamp,
         is_alive: true,
-        is_left_out: false,
-        has_ports: true,
+        is_excluded_from_route: false,
+        are_ports_served: true,
     })
 }
 
-fn version_applied(version: u64) -> RoutedState {
-    RoutedState {
+fn version_applied(version: u64) -> AppliedRoutes {
+    AppliedRoutes {
         version,
-        ..RoutedState::default()
+        ..AppliedRoutes::default()
     }
 }
 
@@ -86,7 +86,12 @@ fn recipients(outputs: &[AckOutput]) -> Vec<String> {
 /// Result of a confirmation query, which must be the only output.
 fn result(outputs: &[AckOutput], inquiry: u64) -> &AckResult {
     match outputs {
-        [AckOutput::Done { number, applied }] if *number == inquiry => applied,
+        [
+            AckOutput::Done {
+                query_id: number,
+                result: applied,
+            },
+        ] if *number == inquiry => applied,
         _ => panic!("{outputs:?}"),
     }
 }
@@ -119,7 +124,7 @@ fn requests_are_sent_in_bursts_and_repeated() {
     route_acks.handle_confirmation("h149", 9, now);
     // This host itself is still missing: its routes follow later.
     assert!(poll(&mut route_acks, &snapshot, now).is_empty());
-    route_acks.set_routed_state(version_applied(snapshot.version));
+    route_acks.set_applied_routes(version_applied(snapshot.version));
     let outputs = poll(&mut route_acks, &snapshot, now);
     let applied = result(&outputs, 9);
     assert_eq!(applied.confirmed.len(), 150);
@@ -132,26 +137,26 @@ fn request_is_confirmed_once_routes_include_the_record() {
     snapshot.version = 4;
     let mut route_acks = RouteAcks::default();
     let now = Instant::now();
-    route_acks.set_routed_state(version_applied(4));
+    route_acks.set_applied_routes(version_applied(4));
     let newest = Cell::new(stamp(6));
     let poll = |route_acks: &mut RouteAcks, snapshot: &Snapshot, now| {
         route_acks.poll(snapshot, |_| None, |_| stored(newest.get()), now)
     };
-    route_acks.request_received("h001", 9, version(stamp(7)), now);
+    route_acks.handle_request("h001", 9, version(stamp(7)), now);
     // A repeated request counts once.
-    route_acks.request_received("h001", 9, version(stamp(7)), now);
+    route_acks.handle_request("h001", 9, version(stamp(7)), now);
     assert!(poll(&mut route_acks, &snapshot, now).is_empty());
     newest.set(stamp(8));
     snapshot.version = 5;
     assert!(poll(&mut route_acks, &snapshot, now).is_empty());
-    route_acks.set_routed_state(version_applied(5));
+    route_acks.set_applied_routes(version_applied(5));
     let to = "h001".to_owned();
     let outputs = poll(&mut route_acks, &snapshot, now);
-    assert_eq!(outputs, [AckOutput::Confirm { to, number: 9 }]);
+    assert_eq!(outputs, [AckOutput::Confirm { to, query_id: 9 }]);
     assert!(poll(&mut route_acks, &snapshot, now).is_empty());
 
     // A request for a record that never arrives expires.
-    route_acks.request_received("h001", 10, version(stamp(99)), now);
+    route_acks.handle_request("h001", 10, version(stamp(99)), now);
     assert!(poll(&mut route_acks, &snapshot, now + 10 * SECOND).is_empty());
     assert_eq!(route_acks.next_deadline(), None);
 }
@@ -162,7 +167,7 @@ fn requests_and_inquiries_are_bounded() {
     let mut route_acks = RouteAcks::default();
     let now = Instant::now();
     for number in 0..2000 {
-        route_acks.request_received("h001", number, version(stamp(99)), now);
+        route_acks.handle_request("h001", number, version(stamp(99)), now);
     }
     assert_eq!(route_acks.pending_acks.len(), PENDING_ACKS_MAX);
     for number in 0..=64 {
@@ -178,18 +183,18 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     let snapshot = cluster(3);
     let now = Instant::now();
 
-    let confirms = |is_routed, stored: Option<StoredRecord>| {
+    let confirms = |is_routed, stored: Option<RecordRoutingState>| {
         let mut route_acks = RouteAcks::default();
-        route_acks.set_routed_state(version_applied(snapshot.version));
+        route_acks.set_applied_routes(version_applied(snapshot.version));
         let request = vec![expected(stamp(7), Some(is_routed))];
-        route_acks.request_received("h001", 9, request, now);
+        route_acks.handle_request("h001", 9, request, now);
         !route_acks
             .poll(&snapshot, |_| None, |_| stored, now)
             .is_empty()
     };
     let dead = |stamp| {
         let is_alive = false;
-        Some(StoredRecord {
+        Some(RecordRoutingState {
             is_alive,
             ..stored(stamp)?
         })
@@ -197,8 +202,8 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     assert!(confirms(true, stored(stamp(7))) && confirms(true, stored(stamp(8))));
     assert!(!confirms(true, stored(stamp(6))) && !confirms(true, None));
     assert!(!confirms(true, dead(stamp(8))));
-    let left_out = stored(stamp(8)).map(|stored| StoredRecord {
-        is_left_out: true,
+    let left_out = stored(stamp(8)).map(|stored| RecordRoutingState {
+        is_excluded_from_route: true,
         ..stored
     });
     assert!(!confirms(true, left_out) && !confirms(false, left_out));
@@ -210,11 +215,11 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
 fn unserved_ports_are_not_confirmed() {
     for is_routed in [None, Some(true), Some(false)] {
         let expected = expected(stamp(7), is_routed);
-        let stored = |has_ports| StoredRecord {
-            stamp: stamp(7),
+        let stored = |has_ports| RecordRoutingState {
+            timestamp: stamp(7),
             is_alive: is_routed != Some(false),
-            is_left_out: false,
-            has_ports,
+            is_excluded_from_route: false,
+            are_ports_served: has_ports,
         };
         assert!(expected.is_met(Some(stored(true))), "{is_routed:?}");
         assert!(!expected.is_met(Some(stored(false))), "{is_routed:?}");
@@ -235,7 +240,7 @@ fn unsupported_agents_are_listed_and_skipped() {
     let outputs = poll(&mut route_acks, &snapshot, now);
     assert_eq!(recipients(&outputs), ["h001"]);
     route_acks.handle_confirmation("h001", 9, now + SECOND);
-    route_acks.set_routed_state(version_applied(snapshot.version));
+    route_acks.set_applied_routes(version_applied(snapshot.version));
     let outputs = poll(&mut route_acks, &snapshot, now + SECOND);
     let applied = result(&outputs, 9);
     assert_eq!(Vec::from_iter(applied.confirmed_hosts()), ["h001", "us"]);
@@ -253,7 +258,7 @@ fn hosts_that_die_meanwhile_are_not_awaited() {
         let mut snapshot = cluster(3);
         let now = Instant::now();
         let mut route_acks = RouteAcks::default();
-        route_acks.set_routed_state(version_applied(snapshot.version));
+        route_acks.set_applied_routes(version_applied(snapshot.version));
         inquire(&mut route_acks, 9, subject, &snapshot, |_| true, now);
         assert_eq!(
             recipients(&poll(&mut route_acks, &snapshot, now)),
@@ -274,25 +279,25 @@ fn repeated_request_outlasts_a_slow_data_plane() {
     let now = Instant::now();
     for seconds in [0, 8, 16] {
         let now = now + seconds * SECOND;
-        route_acks.request_received("h001", 9, version(stamp(7)), now);
+        route_acks.handle_request("h001", 9, version(stamp(7)), now);
         assert!(poll(&mut route_acks, &snapshot, now).is_empty());
     }
-    route_acks.set_routed_state(version_applied(snapshot.version));
+    route_acks.set_applied_routes(version_applied(snapshot.version));
     let outputs = poll(&mut route_acks, &snapshot, now + 17 * SECOND);
     let to = "h001".to_owned();
-    assert_eq!(outputs, [AckOutput::Confirm { to, number: 9 }]);
+    assert_eq!(outputs, [AckOutput::Confirm { to, query_id: 9 }]);
 }
 
 #[test]
 fn distinguishes_unserved_ports_from_excluded_instances() {
     let record = crate::test_cluster::service("a", "1", 1, Status::Alive);
     let port = record.port_list()[0].service_port;
-    let mut routed = RoutedState::default();
-    assert!(routed.serves_ports(&record) && !routed.leaves_out(&record));
-    routed.left_out = Arc::new([("a".to_owned(), "1".to_owned())].into());
-    assert!(routed.serves_ports(&record) && routed.leaves_out(&record));
-    routed.left_out = Arc::new([("b".to_owned(), "1".to_owned())].into());
-    assert!(!routed.leaves_out(&record));
-    routed.unserved = Arc::new([(catalog::Protocol::Tcp, port)].into());
+    let mut routed = AppliedRoutes::default();
+    assert!(routed.serves_ports(&record) && !routed.excludes_instance(&record));
+    routed.excluded_instances = Arc::new([("a".to_owned(), "1".to_owned())].into());
+    assert!(routed.serves_ports(&record) && routed.excludes_instance(&record));
+    routed.excluded_instances = Arc::new([("b".to_owned(), "1".to_owned())].into());
+    assert!(!routed.excludes_instance(&record));
+    routed.unserved_ports = Arc::new([(catalog::Protocol::Tcp, port)].into());
     assert!(!routed.serves_ports(&record));
 }

@@ -121,17 +121,18 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
                     &better,
                 )
             }
-            Message::Answer { records } => {
-                let better = replica.merge_exchanged(Some(&from), records_in(&records), now(200));
+            Message::Records { records } => {
+                let better =
+                    replica.merge_exchanged_records(Some(&from), records_in(&records), now(200));
                 encode_record_batches(
                     &MessageHeader::from_snapshot(replica.snapshot(), clock()),
                     &better,
                 )
             }
-            Message::Outline(outline) => {
+            Message::HostDigests(outline) => {
                 respond_to_host_digests(replica.snapshot(), &outline, clock())
             }
-            Message::Want(hosts) => respond_to_want(replica.snapshot(), hosts, clock()),
+            Message::WantHosts(hosts) => respond_to_want_hosts(replica.snapshot(), hosts, clock()),
             message => panic!("{message:?}"),
         };
         let answers = cost.of(answers);
@@ -178,7 +179,7 @@ fn records_and_member_tables_are_compared_separately() {
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
         for members in [None, Some(7)] {
             let opening = opening_message(one.snapshot(), clock(), members);
-            let response = reply(ours, &opening, clock());
+            let response = reply_to_opening_message(ours, &opening, clock());
             assert_eq!(verdict(&response), (same, NotCompared));
         }
         let with_table = opening_message(one.snapshot(), clock(), None);
@@ -235,7 +236,7 @@ fn differing_member_tables_are_sent_at_a_limited_rate() {
     // The exchange that follows does not compare the tables, which ends the sequence.
     let (one, other) = (agent("one"), agent("h1"));
     let opening = opening_message(one.snapshot(), clock(), None);
-    let full = reply(other.snapshot(), &opening, clock());
+    let full = reply_to_opening_message(other.snapshot(), &opening, clock());
     let (_, full) = Message::decode(&full).expect("valid message");
     assert_eq!(receive("h1", full, 210), [""; 0]);
 }
@@ -309,10 +310,10 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     assert_eq!(read(text.as_bytes()).ok(), Some(0));
     let plain = json::encode_push_pull_state(one.snapshot());
 
-    let response = reply(other.snapshot(), &greeting, clock());
+    let response = reply_to_opening_message(other.snapshot(), &greeting, clock());
     assert_eq!(verdict(&response), (true, NotCompared));
     receive(&mut other, record("h0", 2, 150, Alive));
-    let response = reply(other.snapshot(), &greeting, clock());
+    let response = reply_to_opening_message(other.snapshot(), &greeting, clock());
     assert_eq!(verdict(&response), (false, NotCompared));
     receive(&mut other, record("other", 1, 150, Alive));
     let with_own = hello_message(other.snapshot(), clock());
@@ -323,7 +324,7 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
         format!("{text} "),
         text.replace("\"}", "=\"}"),
     ] {
-        let whole = reply(other.snapshot(), &almost.clone().into(), clock());
+        let whole = reply_to_opening_message(other.snapshot(), &almost.clone().into(), clock());
         assert_eq!(
             whole,
             json::encode_push_pull_state(other.snapshot()),
@@ -360,7 +361,7 @@ fn many_changes_of_one_exchange_are_not_gossiped() {
         let mut one = agent("one");
         let records = (0..count).map(|id| record("h0", id, 150, Alive));
         one.effects = ReplicaEffects::default();
-        let better = one.merge_exchanged(None, records.collect(), now(200));
+        let better = one.merge_exchanged_records(None, records.collect(), now(200));
         let effects = &one.effects;
         assert_eq!(effects.broadcasts.len(), passed_on);
         assert_eq!(effects.changes.len(), count);
@@ -372,7 +373,7 @@ fn many_changes_of_one_exchange_are_not_gossiped() {
 fn go_sidecar_receives_the_whole_state() {
     let one = agent("one");
     for theirs in [r#"{"Servers":{}}"#, ""] {
-        let response = reply(one.snapshot(), &theirs.into(), clock());
+        let response = reply_to_opening_message(one.snapshot(), &theirs.into(), clock());
         assert_eq!(response, json::encode_push_pull_state(one.snapshot()));
     }
 }
@@ -506,7 +507,7 @@ proptest! {
             prop_assert_eq!(Message::decode(&again).ok(), Some((head, message)));
         }
         if let Some(update) = StatusUpdate::decode(&bytes) {
-            prop_assert!(StatusUpdate::has_prefix(&bytes));
+            prop_assert!(StatusUpdate::is_status_update(&bytes));
             prop_assert!(!update.hostname.is_empty() && !update.id.is_empty());
         }
     }
@@ -523,7 +524,7 @@ fn confirmation_request_encoding_is_stable() {
         (Some(false), b'V', &[0]),
         (Some(true), b'V', &[1]),
     ] {
-        let message = confirm_request(7, is_routed, &[]);
+        let message = build_confirm_request(7, is_routed, &[]);
         let expected = [
             &[MAGIC_BYTE, kind, 1, b'a'][..],
             &[0; 8],
@@ -553,9 +554,9 @@ fn messages_of_detached_hosts_survive_encoding_and_reject_truncation() {
         position,
         host_key: Bytes::new(),
     };
-    let news = Message::News {
+    let news = Message::FeedUpdate {
         position,
-        is_whole: true,
+        is_full_catalog: true,
         records: Bytes::new(),
     };
     for message in [follow, news] {

@@ -27,7 +27,7 @@ pub enum JoinErrorKind {
     /// The peer did not respond in time.
     Timeout,
     /// The peer closed the connection without responding.
-    NoAnswer,
+    NoResponse,
     /// The peer responded with an error.
     Refused,
     /// This node has no key that decrypts the response.
@@ -57,8 +57,8 @@ impl JoinError {
 
     /// Whether the cause may be that the two nodes have no common gossip key.
     pub fn suggests_key_mismatch(&self) -> bool {
-        use JoinErrorKind::{Encryption, NoAnswer, Plaintext, Refused};
-        matches!(self.kind, Encryption | Plaintext | Refused | NoAnswer)
+        use JoinErrorKind::{Encryption, NoResponse, Plaintext, Refused};
+        matches!(self.kind, Encryption | Plaintext | Refused | NoResponse)
     }
 }
 
@@ -81,7 +81,7 @@ pub(in crate::driver) enum StreamError {
     #[error("no progress within {0:?} while {1}")]
     Timeout(Duration, &'static str),
     #[error("closed without an answer")]
-    NoAnswer,
+    NoResponse,
     #[error(transparent)]
     Wire(#[from] WireError),
     #[error("unexpected {0} message")]
@@ -134,7 +134,7 @@ impl StreamError {
             Self::Io(_) if self.is_reset() => JoinErrorKind::Reset,
             Self::Connect(_) | Self::Io(_) => JoinErrorKind::Unreachable,
             Self::Timeout(..) => JoinErrorKind::Timeout,
-            Self::NoAnswer => JoinErrorKind::NoAnswer,
+            Self::NoResponse => JoinErrorKind::NoResponse,
             Self::Refused(_) => JoinErrorKind::Refused,
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
                 JoinErrorKind::Plaintext
@@ -158,7 +158,7 @@ impl StreamError {
         match self {
             Self::Connect(_) | Self::Io(_) => "stream_io",
             Self::Timeout(..) => "stream_timeout",
-            Self::NoAnswer => "stream_no_answer",
+            Self::NoResponse => "stream_no_answer",
             Self::Wire(error) => decode_errors::error_kind(error),
             Self::Unexpected(_) => "stream_unexpected",
             Self::Refused(_) => "stream_refused",

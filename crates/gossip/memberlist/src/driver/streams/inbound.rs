@@ -16,19 +16,19 @@ use crate::wire::error::EncryptionProblem;
 use crate::wire::message::{Ack, PushPull, StreamMessage};
 use crate::wire::{StreamEncryption, StreamSide, WireError};
 
-/// Maximum number of unread bytes that are discarded after an error reply, within `DRAIN_TIMEOUT`.
-const DRAIN_BYTES_MAX: u64 = 256 * 1024;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of unread bytes that are discarded after an error reply, within `UNREAD_INPUT_DRAIN_TIMEOUT`.
+const UNREAD_INPUT_DRAIN_BYTES_MAX: u64 = 256 * 1024;
+const UNREAD_INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Streams {
     pub(super) async fn serve(
         &self,
         mut stream: TcpStream,
         peer: SocketAddr,
-        turn: ConnectionPermit,
+        permit: ConnectionPermit,
     ) {
         self.stats.update(|stats| stats.streams_in += 1);
-        if let Err(error) = self.handle_request(&mut stream, peer, turn).await {
+        if let Err(error) = self.handle_request(&mut stream, peer, permit).await {
             if self.is_encrypted_query_from_member(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
@@ -56,7 +56,7 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         peer: SocketAddr,
-        turn: ConnectionPermit,
+        permit: ConnectionPermit,
     ) -> Result<(), StreamError> {
         let ReceivedMessage {
             message,
@@ -65,7 +65,7 @@ impl Streams {
         } = match self.read(stream, StreamSide::Dialling).await {
             Ok(read) => read,
             // The client only checked whether the port is open.
-            Err(StreamError::NoAnswer) => return Ok(()),
+            Err(StreamError::NoResponse) => return Ok(()),
             Err(StreamError::Wire(error)) => {
                 // Best effort: the original error is the one to report.
                 let _ = self.send_error_reply(stream, &error).await;
@@ -101,7 +101,7 @@ impl Streams {
                 if let Some(hold) = hold {
                     // Release the permit before waiting: many detached nodes may share an address
                     // and would use up its connection limit.
-                    drop(turn);
+                    drop(permit);
                     let request = remote.user_state.clone();
                     let is_banned = move |core: &mut CoreTask, _| core.node.is_banned(&request);
                     if !hold.await || self.core.call(is_banned).await? {
@@ -139,11 +139,11 @@ impl Streams {
         self.write(stream, &reply).await?;
         stream.shutdown().await?;
         // Unread input would turn the close into a TCP reset, and the peer might lose the reply.
-        let mut rest = stream.take(DRAIN_BYTES_MAX);
+        let mut rest = stream.take(UNREAD_INPUT_DRAIN_BYTES_MAX);
         let mut nowhere = tokio::io::sink();
         let drained = tokio::io::copy(&mut rest, &mut nowhere);
         // The outcome of draining does not matter.
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+        let _ = tokio::time::timeout(UNREAD_INPUT_DRAIN_TIMEOUT, drained).await;
         Ok(())
     }
 
@@ -170,12 +170,12 @@ impl Streams {
             |core: &mut CoreTask, now| core.node.admit_request(now, &remote).map(|()| remote);
         let remote = match self.core.call(admit).await? {
             Ok(remote) => remote,
-            Err(mut refusal) => {
-                if let Some(reply) = refusal.reply.take().map(StreamMessage::PushPull) {
+            Err(mut rejection) => {
+                if let Some(reply) = rejection.reply.take().map(StreamMessage::PushPull) {
                     let reply = self.encoder(&protection)(&reply, StreamSide::Accepting)?;
                     self.write(stream, &reply).await?;
                 }
-                return Err(refusal.into());
+                return Err(rejection.into());
             }
         };
         let join = remote.join;

@@ -28,7 +28,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// message type or the label marker.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// First byte of an [`AppConnection`]. No gossip stream begins with it either.
-pub const APP_CONNECTION_MARK: u8 = b'S';
+pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
 /// for a first byte when too many connections are already waiting.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
@@ -39,7 +39,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
 pub struct AppChannels {
     /// Receives the connections that begin with a TLS handshake, unread.
     pub tls_tx: mpsc::Sender<TcpStream>,
-    /// Receives the connections that begin with [`APP_CONNECTION_MARK`], unread.
+    /// Receives the connections that begin with [`APP_CONNECTION_FIRST_BYTE`], unread.
     pub connections_tx: mpsc::Sender<AppConnection>,
 }
 
@@ -50,7 +50,7 @@ pub struct AppConnection {
     pub stream: TcpStream,
     /// Permit that counts the connection against the inbound limits. The application drops it once
     /// it trusts the peer.
-    pub turn: ConnectionPermit,
+    pub permit: ConnectionPermit,
 }
 
 /// A permit for one incoming connection under the total and per-address limits. Released when
@@ -84,13 +84,13 @@ impl Drop for ConnectionSlot {
 pub(in crate::driver) async fn accept(
     streams: Arc<Streams>,
     listener: TcpListener,
-    entrances: Option<AppChannels>,
+    app_channels: Option<AppChannels>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
-    let mut pause = ACCEPT_BACKOFF;
+    let mut backoff = ACCEPT_BACKOFF;
     let mut is_logged = false;
-    let silent = Arc::new(Semaphore::new(AWAITING_FIRST_BYTE_MAX));
+    let first_byte_permits = Arc::new(Semaphore::new(AWAITING_FIRST_BYTE_MAX));
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -98,31 +98,36 @@ pub(in crate::driver) async fn accept(
         };
         match accepted {
             Ok((stream, peer)) => {
-                pause = ACCEPT_BACKOFF;
+                backoff = ACCEPT_BACKOFF;
                 is_logged = false;
                 let peer = sockets::canonical_addr(peer);
                 if !streams.config.allows_ip(peer.ip()) {
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
                 }
-                let Some(entrances) = entrances.clone() else {
-                    if let Some(serve) = streams.serve_admitted(stream, peer) {
+                let Some(app_channels) = app_channels.clone() else {
+                    if let Some(serve) = streams.serve_if_within_limits(stream, peer) {
                         tasks.spawn(cancel.clone().run_until_cancelled_owned(serve));
                     }
                     continue;
                 };
-                let (streams, turn) = (streams.clone(), silent.clone().try_acquire_owned().ok());
+                let (streams, permit) = (
+                    streams.clone(),
+                    first_byte_permits.clone().try_acquire_owned().ok(),
+                );
                 tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
-                    match peek_first_byte(&stream, turn).await {
-                        TLS_HANDSHAKE_BYTE => streams.hand_to_app(&entrances.tls_tx, Some(stream)),
-                        APP_CONNECTION_MARK => {
+                    match peek_first_byte(&stream, permit).await {
+                        TLS_HANDSHAKE_BYTE => {
+                            streams.hand_to_app(&app_channels.tls_tx, Some(stream));
+                        }
+                        APP_CONNECTION_FIRST_BYTE => {
                             let connection = streams
                                 .try_acquire_permit(peer)
-                                .map(|turn| AppConnection { stream, turn });
-                            streams.hand_to_app(&entrances.connections_tx, connection);
+                                .map(|permit| AppConnection { stream, permit });
+                            streams.hand_to_app(&app_channels.connections_tx, connection);
                         }
                         _ => {
-                            if let Some(serve) = streams.serve_admitted(stream, peer) {
+                            if let Some(serve) = streams.serve_if_within_limits(stream, peer) {
                                 serve.await;
                             }
                         }
@@ -133,8 +138,8 @@ pub(in crate::driver) async fn accept(
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(%error, remedy = "raise the limit of open files", "cannot accept a gossip connection");
                 }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(Duration::from_secs(1));
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(Duration::from_secs(1));
             }
         }
     }
@@ -142,11 +147,13 @@ pub(in crate::driver) async fn accept(
 
 /// Peeks at a connection's first byte; returns 0 if none arrives in time. Waits for
 /// `FIRST_BYTE_TIMEOUT` if the caller has obtained a permit, and only briefly otherwise.
-async fn peek_first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
-    let patience = turn.as_ref().map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
+async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit>) -> u8 {
+    let timeout = permit
+        .as_ref()
+        .map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
     // Ignore an error here: the next read reports it again.
-    let _ = tokio::time::timeout(patience, stream.peek(&mut first)).await;
+    let _ = tokio::time::timeout(timeout, stream.peek(&mut first)).await;
     first[0]
 }
 
@@ -163,7 +170,7 @@ impl Streams {
 
     /// Returns the future that serves a gossip connection, or closes the connection if it is over a
     /// limit.
-    fn serve_admitted(
+    fn serve_if_within_limits(
         self: &Arc<Self>,
         stream: TcpStream,
         peer: SocketAddr,

@@ -117,17 +117,17 @@ impl Streams {
     pub(in crate::driver) async fn query(
         &self,
         to: SocketAddr,
-        question: Bytes,
-        is_secret: bool,
+        query: Bytes,
+        force_encryption: bool,
     ) -> Result<Bytes, StreamError> {
         let mut envelope = self.security.envelope();
-        if is_secret {
+        if force_encryption {
             let keyring = envelope.keyring.clone().ok_or(StreamError::NoKeys)?;
             envelope = envelope.with_only_key(keyring.primary().clone());
         }
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
-        let (remote, reserved) = self.request(stream, question, envelope).await?;
+        let (remote, reserved) = self.exchange_without_table(stream, query, envelope).await?;
         Ok(with_reservation(remote.user_state, reserved))
     }
 
@@ -141,7 +141,7 @@ impl Streams {
         let stream =
             dialled.map_err(|_| StreamError::Timeout(FETCH_CONNECT_TIMEOUT, "connecting"))??;
         let (mut remote, reserved) = self
-            .request(stream, request, self.security.envelope())
+            .exchange_without_table(stream, request, self.security.envelope())
             .await?;
         let state = with_reservation(std::mem::take(&mut remote.user_state), reserved);
         if remote.nodes.is_empty() {
@@ -159,18 +159,18 @@ impl Streams {
     }
 
     /// Sends application state without a member table, and returns the reply.
-    async fn request(
+    async fn exchange_without_table(
         &self,
         mut stream: TcpStream,
-        question: Bytes,
+        query: Bytes,
         envelope: Envelope,
     ) -> Result<(PushPull, Reservation), StreamError> {
-        let question = StreamMessage::PushPull(PushPull {
-            user_state: question,
+        let query = StreamMessage::PushPull(PushPull {
+            user_state: query,
             ..PushPull::default()
         });
-        let question = self.encoder_with(envelope.clone())(&question, StreamSide::Dialling)?;
-        self.write(&mut stream, &question).await?;
+        let query = self.encoder_with(envelope.clone())(&query, StreamSide::Dialling)?;
+        self.write(&mut stream, &query).await?;
         self.read_push_pull(&mut stream, envelope).await
     }
 

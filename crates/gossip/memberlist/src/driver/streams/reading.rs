@@ -103,7 +103,7 @@ impl MessageReader {
 }
 
 impl Streams {
-    /// Reads the one message that `side` sends. Returns [`StreamError::NoAnswer`] if there is none.
+    /// Reads the one message that `side` sends. Returns [`StreamError::NoResponse`] if there is none.
     pub(super) async fn read(
         &self,
         stream: &mut TcpStream,
@@ -132,7 +132,7 @@ impl Streams {
                 let length = stream.read(&mut buffer).await?;
                 if length == 0 {
                     reader.decoder.finish_at_eof()?;
-                    return Err(StreamError::NoAnswer);
+                    return Err(StreamError::NoResponse);
                 }
                 let mut bytes = &buffer[..length];
                 while !bytes.is_empty() {

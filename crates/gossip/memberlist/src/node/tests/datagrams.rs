@@ -120,14 +120,14 @@ fn probes_carry_broadcasts_except_to_suspects() {
     let mut bench = with_news(3, Duration::ZERO);
     bench.receive(&ping(7, "us"));
     assert_eq!(carrier(bench.transmits()), ack(7));
-    bench.receive(&indirect(8, 2, true));
+    bench.receive(&indirect_ping(8, 2, true));
     let Message::Ping(relayed) = carrier(bench.transmits()) else {
         panic!("no relayed ping")
     };
     bench.receive(&ack(relayed.seq_no));
     assert_eq!(carrier(bench.transmits()), ack(8));
     let mut bench = with_news(3, Duration::ZERO);
-    bench.receive(&indirect(9, 2, true));
+    bench.receive(&indirect_ping(9, 2, true));
     bench.transmits();
     assert_eq!(carrier(bench.sent_within(MS * 400)), nack(9));
     // The node's own ping, and then the requests to relays.

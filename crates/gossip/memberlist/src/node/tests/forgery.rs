@@ -223,7 +223,7 @@ fn each_protocol_violation_has_its_own_counter() {
     check(pings, |all| &mut all.requests_over_limit, &[99; 4]);
     check(encode(&ack(1)), |all| &mut all.acks_unknown, &[]);
     check(encode(&nack(1)), |all| &mut all.acks_unknown, &[]);
-    let stray = encode(&indirect(1, 66, true));
+    let stray = encode(&indirect_ping(1, 66, true));
     check(stray, |all| &mut all.relays_refused, &[99]);
     for accuse in [suspect, dead] {
         let irrefutable = encode(&accuse("n2", u32::MAX, "n3"));

@@ -30,7 +30,7 @@ fn member(id: u8, incarnation: u32) -> Alive {
         alive(id, incarnation)
     };
     if id.is_multiple_of(2) {
-        member.addr = mapped(id);
+        member.addr = ipv4_mapped_address(id);
     }
     member
 }

@@ -278,14 +278,14 @@ fn ack_goes_to_the_sender_or_its_known_address() {
         ("us", None, Some(address(99))),
         ("", None, Some(address(99))),
         ("other", None, None),
-        ("us", source(at(99), ""), Some(at(99))),
-        ("us", source(at(66), "n2"), Some(address(99))),
-        ("us", source(at(2), "n2"), Some(address(99))),
-        ("us", source(address(2), "n2"), Some(address(2))),
+        ("us", reply_address(at(99), ""), Some(at(99))),
+        ("us", reply_address(at(66), "n2"), Some(address(99))),
+        ("us", reply_address(at(2), "n2"), Some(address(99))),
+        ("us", reply_address(address(2), "n2"), Some(address(2))),
     ] {
         let message = Message::Ping(Ping {
             source,
-            ..probe(7, target)
+            ..ping_body(7, target)
         });
         let mut bench = TestNode::quiet();
         bench.fill(2);
@@ -316,7 +316,7 @@ fn relay_forwards_one_ack_or_sends_a_nack() {
     ] {
         let mut bench = TestNode::quiet();
         bench.fill(2);
-        bench.receive(&indirect(42, 2, wants_nack));
+        bench.receive(&indirect_ping(42, 2, wants_nack));
         let (target, relayed) = bench.pings().remove(0);
         assert_eq!(target, address(2));
         bench.advance(MS * delay);
@@ -332,13 +332,13 @@ fn relay_forwards_one_ack_or_sends_a_nack() {
 #[test]
 fn relays_serve_only_members_and_are_bounded() {
     let mut bench = TestNode::quiet();
-    bench.receive(&indirect(42, 66, true));
+    bench.receive(&indirect_ping(42, 66, true));
     let sent = bench.transmits();
     assert_eq!(sent.len(), 1);
     assert_eq!((sent[0].0, &sent[0].1[0]), (address(99), &nack(42)));
     bench.fill(2);
     for seq_no in 0..1100 {
-        bench.receive(&indirect(seq_no, 2, true));
+        bench.receive(&indirect_ping(seq_no, 2, true));
     }
     assert_eq!(bench.node.relays.len(), 1024);
     assert_eq!(bench.node.counters().relays_refused, 1 + 76);

@@ -104,7 +104,7 @@ fn equal_tables_have_equal_digests_in_any_order() {
     let backwards: Vec<Message> = news.iter().rev().cloned().collect();
     assert_eq!(digest_of(&news), digest_of(&backwards));
     let mut long_form = alive(2, 1);
-    long_form.addr = mapped(2);
+    long_form.addr = ipv4_mapped_address(2);
     assert_eq!(
         digest_of(&[Message::Alive(long_form)]),
         digest_of(&news[..1]),

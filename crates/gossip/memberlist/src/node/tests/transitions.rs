@@ -231,7 +231,7 @@ fn mapped_address_is_equal_and_passed_on_unchanged() {
     let mut bench = TestNode::gossiping(3, |_| {});
     bench.events();
     let mut announcement = alive(2, 6);
-    announcement.addr = mapped(2);
+    announcement.addr = ipv4_mapped_address(2);
     bench.announce(announcement.clone());
     assert_eq!((bench.state("n2"), bench.events()), (Some((A, 6)), vec![]));
     let entry = table_entry(announcement.clone(), A);

@@ -21,7 +21,7 @@ pub(in crate::wire) fn decode_ping(input: &[u8]) -> Result<Ping<&str>> {
     Ok(Ping {
         seq_no: seq_no.integer()?,
         node: node.as_node_name_or_empty()?,
-        source: decode_source(source)?,
+        source: decode_reply_address(source)?,
     })
 }
 
@@ -44,13 +44,13 @@ pub(in crate::wire) fn decode_indirect_ping(input: &[u8]) -> Result<IndirectPing
         port: port.integer()?,
         node: node.as_node_name()?,
         nack: nack.bool()?,
-        source: decode_source(source)?,
+        source: decode_reply_address(source)?,
     })
 }
 
 /// Returns the address to which the requester wants its ack, if it sent both an address and a port.
 /// Otherwise the ack goes to the source of the datagram.
-fn decode_source([addr, node, port]: [Field<'_>; 3]) -> Result<Option<ReplyAddress<&str>>> {
+fn decode_reply_address([addr, node, port]: [Field<'_>; 3]) -> Result<Option<ReplyAddress<&str>>> {
     let (node, port) = (node.as_node_name_or_empty()?, port.integer()?);
     let addr = RawIp::from_bytes(addr.bytes()?).filter(|_| port != 0);
     Ok(addr.map(|addr| ReplyAddress { addr, port, node }))

@@ -13,11 +13,11 @@ use super::{
 
 pub(in crate::wire) fn encode_ping<Name: AsRef<str>>(out: &mut Vec<u8>, ping: &Ping<Name>) {
     let mut writer = MsgpackWriter(out);
-    writer.write_map_header(2 + source_field_count(ping.source.as_ref()));
+    writer.write_map_header(2 + reply_address_field_count(ping.source.as_ref()));
     writer
         .write_text_field("Node", ping.node.as_ref())
         .write_uint_field("SeqNo", ping.seq_no.into());
-    encode_source(&mut writer, ping.source.as_ref());
+    encode_reply_address(&mut writer, ping.source.as_ref());
 }
 
 pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
@@ -25,26 +25,26 @@ pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
     ping: &IndirectPing<Name>,
 ) {
     let mut writer = MsgpackWriter(out);
-    writer.write_map_header(5 + source_field_count(ping.source.as_ref()));
+    writer.write_map_header(5 + reply_address_field_count(ping.source.as_ref()));
     writer
         .write_bool_field("Nack", ping.nack)
         .write_text_field("Node", ping.node.as_ref());
     writer
         .write_uint_field("Port", ping.port.into())
         .write_uint_field("SeqNo", ping.seq_no.into());
-    encode_source(&mut writer, ping.source.as_ref());
+    encode_reply_address(&mut writer, ping.source.as_ref());
     writer.write_bytes_field("Target", ping.target.as_bytes());
 }
 
 /// Returns the number of source fields to write. These are the only fields that Go omits when
 /// empty.
-fn source_field_count<Name: AsRef<str>>(source: Option<&ReplyAddress<Name>>) -> u8 {
+fn reply_address_field_count<Name: AsRef<str>>(source: Option<&ReplyAddress<Name>>) -> u8 {
     source.map_or(0, |source| {
         1 + u8::from(!source.node.as_ref().is_empty()) + u8::from(source.port != 0)
     })
 }
 
-fn encode_source<Name: AsRef<str>>(
+fn encode_reply_address<Name: AsRef<str>>(
     writer: &mut MsgpackWriter<'_>,
     source: Option<&ReplyAddress<Name>>,
 ) {
@@ -74,10 +74,10 @@ pub(in crate::wire) fn encode_nack(out: &mut Vec<u8>, nack: &Nack) {
 pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
     out: &mut Vec<u8>,
     cluster_name: &str,
-    accusation: &FailureReport<Name>,
+    report: &FailureReport<Name>,
 ) {
-    let incarnation = accusation.incarnation;
-    let (node, from) = (accusation.node.as_ref(), accusation.from.as_ref());
+    let incarnation = report.incarnation;
+    let (node, from) = (report.node.as_ref(), report.from.as_ref());
     // A node cannot refute a message at the maximum incarnation, so only its own leave may use it.
     debug_assert!(
         incarnation != u32::MAX || from == node,

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::wire::message::StreamMessage;
-use crate::wire::testing::{filter, golden, probe};
+use crate::wire::testing::{filter, golden_bytes, ping_body};
 use crate::wire::{StreamDecoder, StreamProgress};
 
 const NONCE: Nonce = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
@@ -69,7 +69,7 @@ fn read(
 }
 
 fn ping() -> StreamMessage {
-    StreamMessage::Ping(probe(42, "node-b"))
+    StreamMessage::Ping(ping_body(42, "node-b"))
 }
 
 fn refused_packet(envelope: &Envelope, datagram: &[u8]) -> WireError {
@@ -78,22 +78,28 @@ fn refused_packet(envelope: &Envelope, datagram: &[u8]) -> WireError {
 
 #[test]
 fn packets_match_golden_bytes() {
-    let ping = golden("ping");
+    let ping = golden_bytes("ping");
     let key = counting_key(16);
     for (label, name) in [("", "packet-sealed"), ("blue", "packet-sealed-labelled")] {
         let envelope = envelope(label, [key.clone()]);
-        assert_eq!(seal_packet(&envelope, &ping), golden(name));
-        assert_eq!(*envelope.open_packet(&golden(name)).unwrap(), ping);
-        assert_eq!(envelope.packet_overhead(), golden(name).len() - ping.len());
+        assert_eq!(seal_packet(&envelope, &ping), golden_bytes(name));
+        assert_eq!(*envelope.open_packet(&golden_bytes(name)).unwrap(), ping);
+        assert_eq!(
+            envelope.packet_overhead(),
+            golden_bytes(name).len() - ping.len()
+        );
     }
     let padded = seal_in_blocks(&key, b"", &ping);
-    assert_eq!(padded, golden("packet-sealed-padded"));
+    assert_eq!(padded, golden_bytes("packet-sealed-padded"));
     let unlabelled = envelope("", [key]);
     assert_eq!(*unlabelled.open_packet(&padded).unwrap(), ping);
 
     let only_labelled = envelope("blue", []);
-    assert_eq!(seal_packet(&only_labelled, &ping), golden("label"));
-    assert_eq!(*only_labelled.open_packet(&golden("label")).unwrap(), ping);
+    assert_eq!(seal_packet(&only_labelled, &ping), golden_bytes("label"));
+    assert_eq!(
+        *only_labelled.open_packet(&golden_bytes("label")).unwrap(),
+        ping
+    );
     assert_eq!(only_labelled.packet_overhead(), 6);
     let plain = Envelope::default();
     assert_eq!(seal_packet(&plain, &ping), ping);
@@ -103,26 +109,29 @@ fn packets_match_golden_bytes() {
 
 #[test]
 fn streams_match_golden_bytes() {
-    let message = golden("ping");
+    let message = golden_bytes("ping");
     let key = counting_key(16);
     let both = [StreamSide::Dialling, StreamSide::Accepting];
     let unlabelled = envelope("", [key.clone()]);
     for side in both {
         assert_eq!(
             seal_stream(&unlabelled, &message, side),
-            golden("stream-sealed")
+            golden_bytes("stream-sealed")
         );
         for name in ["stream-sealed", "stream-sealed-padded"] {
-            assert_eq!(read(&unlabelled, side, &golden(name)), Ok(Some(ping())));
+            assert_eq!(
+                read(&unlabelled, side, &golden_bytes(name)),
+                Ok(Some(ping()))
+            );
         }
     }
     let header = stream_header(0x3d);
     let padded = [&header[..], &seal_in_blocks(&key, &header, &message)].concat();
-    assert_eq!(padded, golden("stream-sealed-padded"));
+    assert_eq!(padded, golden_bytes("stream-sealed-padded"));
 
     // Only the side that dials writes the label; both authenticate it.
     let labelled = envelope("blue", [key]);
-    let reply = golden("stream-sealed-labelled");
+    let reply = golden_bytes("stream-sealed-labelled");
     let request = [b"\xf4\x04blue", &reply[..]].concat();
     for (side, bytes) in [
         (StreamSide::Dialling, &request),
@@ -135,7 +144,7 @@ fn streams_match_golden_bytes() {
 
 #[test]
 fn any_key_of_the_ring_decrypts() {
-    let message = golden("alive");
+    let message = golden_bytes("alive");
     for length in [16, 24, 32] {
         let sealed = seal_packet(&envelope("", [counting_key(length)]), &message);
         let keys = [filled_key(1), filled_key(2), counting_key(length)];
@@ -151,7 +160,7 @@ fn any_key_of_the_ring_decrypts() {
 /// Table of input in the place of the label.
 #[test]
 fn labels_are_compared() {
-    let ping = golden("ping");
+    let ping = golden_bytes("ping");
     let ours = |label: &str| envelope(label, []);
     let framed = |label: &[u8]| [&[244, label.len() as u8][..], label, &ping].concat();
     let other = |label: &str| {
@@ -206,7 +215,7 @@ fn labels_are_compared() {
 #[test]
 fn label_is_authenticated() {
     let key = counting_key(16);
-    let sealed = golden("packet-sealed-labelled");
+    let sealed = golden_bytes("packet-sealed-labelled");
     let relabelled = [b"\xf4\x03red", &sealed[6..]].concat();
     for (label, bytes) in [("", &sealed[6..]), ("red", &relabelled)] {
         let problem = EncryptionProblem::NoKey { keys: 1 };
@@ -219,7 +228,7 @@ fn label_is_authenticated() {
 fn short_envelopes_and_unknown_versions_are_rejected() {
     let keyed = envelope("", [counting_key(16)]);
     for (name, least) in [("packet-sealed", 29), ("packet-sealed-padded", 45)] {
-        let sealed = golden(name);
+        let sealed = golden_bytes(name);
         for length in 1..sealed.len() {
             let expected = if length < least {
                 EncryptionProblem::TooShort {
@@ -232,7 +241,7 @@ fn short_envelopes_and_unknown_versions_are_rejected() {
             assert_eq!(refused_packet(&keyed, &sealed[..length]), expected.into());
         }
     }
-    let mut sealed = golden("packet-sealed");
+    let mut sealed = golden_bytes("packet-sealed");
     for version in 2..=255 {
         sealed[0] = version;
         let expected = match version {
@@ -306,18 +315,18 @@ fn plaintext_is_accepted_only_if_configured() {
         ..strict.clone()
     };
     for name in ["ping", "ping-with-source", "indirect-ping", "alive", "crc"] {
-        let plain = golden(name);
+        let plain = golden_bytes(name);
         let expected = WireError::from(EncryptionProblem::Plaintext);
         assert_eq!(refused_packet(&strict, &plain), expected, "{name}");
         assert_eq!(*lenient.open_packet(&plain).unwrap(), plain, "{name}");
     }
-    let sealed = golden("packet-sealed");
-    assert_eq!(*lenient.open_packet(&sealed).unwrap(), golden("ping"));
+    let sealed = golden_bytes("packet-sealed");
+    assert_eq!(*lenient.open_packet(&sealed).unwrap(), golden_bytes("ping"));
     let side = StreamSide::Dialling;
-    let plain = golden("ping");
+    let plain = golden_bytes("ping");
     let expected = Err(EncryptionProblem::Plaintext.into());
     assert_eq!(read(&strict, side, &plain), expected);
-    for bytes in [plain, golden("stream-sealed")] {
+    for bytes in [plain, golden_bytes("stream-sealed")] {
         assert_eq!(read(&lenient, side, &bytes), Ok(Some(ping())));
     }
     assert_eq!(*strict.open_packet(b"").unwrap(), *b"");
@@ -328,13 +337,16 @@ fn envelopes_are_rejected_without_a_key() {
     let plain = Envelope::default();
     let expected = WireError::from(EncryptionProblem::NotConfigured);
     for name in ["packet-sealed", "packet-sealed-padded"] {
-        assert_eq!(refused_packet(&plain, &golden(name)), expected);
+        assert_eq!(refused_packet(&plain, &golden_bytes(name)), expected);
     }
-    let sealed = golden("stream-sealed");
+    let sealed = golden_bytes("stream-sealed");
     let read = read(&plain, StreamSide::Dialling, &sealed);
     assert_eq!(read, Err(expected));
     for name in ["ping", "ping-large-number", "indirect-ping"] {
-        assert_eq!(*plain.open_packet(&golden(name)).unwrap(), golden(name));
+        assert_eq!(
+            *plain.open_packet(&golden_bytes(name)).unwrap(),
+            golden_bytes(name)
+        );
     }
 }
 
@@ -344,7 +356,7 @@ fn outgoing_traffic_is_plaintext_while_encryption_is_off() {
         verify_outgoing: false,
         ..envelope("", [counting_key(16)])
     };
-    let message = golden("ping");
+    let message = golden_bytes("ping");
     assert_eq!(seal_packet(&envelope, &message), message);
     let side = StreamSide::Dialling;
     assert_eq!(seal_stream(&envelope, &message, side), message);
@@ -400,13 +412,13 @@ fn declared_envelope_length_is_checked_at_once() {
 fn envelope_must_contain_one_complete_plaintext_message() {
     let keyed = envelope("", [counting_key(16)]);
     let side = StreamSide::Dialling;
-    let message = golden("ping");
+    let message = golden_bytes("ping");
     let cut = seal_stream(&keyed, &message[..message.len() - 1], side);
     assert!(matches!(
         read(&keyed, side, &cut),
         Err(WireError::Stream(_))
     ));
-    let twice = seal_stream(&keyed, &golden("stream-sealed"), side);
+    let twice = seal_stream(&keyed, &golden_bytes("stream-sealed"), side);
     let refused = read(&keyed, side, &twice);
     assert_eq!(refused, Err(WireError::UnknownType { type_id: 10 }));
 }
@@ -506,7 +518,7 @@ proptest! {
         side in prop_oneof![Just(StreamSide::Dialling), Just(StreamSide::Accepting)],
     ) {
         let keyed = envelope(&label, [counting_key(24)]);
-        let sealed = keyed.seal_stream(golden("ping"), side, || Some(nonce)).unwrap();
+        let sealed = keyed.seal_stream(golden_bytes("ping"), side, || Some(nonce)).unwrap();
         prop_assert_eq!(read(&keyed, side, &sealed), Ok(Some(ping())));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();

@@ -107,7 +107,7 @@ fn invalid_part_does_not_affect_the_others() {
         (&too_deep, "more than 3 containers"),
         (b"\x00\xc1", "ping: marker c1"),
         (b"\x00\x81\xa4Node\xa1\n", "ping.Node is"),
-        (&golden("suspect-without-cluster"), "another cluster"),
+        (&golden_bytes("suspect-without-cluster"), "another cluster"),
     ] {
         let packet = decode(&compound(&[b"\x08one", part, b"\x08two"]));
         assert_eq!(packet.messages, [user(b"one"), user(b"two")]);
@@ -141,7 +141,7 @@ fn compression_must_be_lzw_and_whole() {
         (b"\x00", b"\xc0", NoEnd),
         (b"", b"\xa4\x00\x05\x02\x02", InvalidCode),
     ] {
-        let datagram = structure(9, &[("Algo", algorithm), ("Buf", data)]);
+        let datagram = message_with_fields(9, &[("Algo", algorithm), ("Buf", data)]);
         assert_eq!(decode(&datagram), bad(WireError::Compression(problem)));
     }
     let whole = compress(b"\x08hello");

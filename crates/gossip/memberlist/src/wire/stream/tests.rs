@@ -79,12 +79,16 @@ fn messages_match_go_byte_for_byte() {
         ("stream-push-pull-captured", false, reply),
         ("stream-user", false, StreamMessage::User("hello".into())),
         ("stream-error", false, StreamMessage::Error("boom".into())),
-        ("ping", false, StreamMessage::Ping(probe(42, "node-b"))),
+        ("ping", false, StreamMessage::Ping(ping_body(42, "node-b"))),
         ("stream-compressed-ack", true, stream_ack(42)),
     ] {
-        assert_eq!(decode(&golden(name), &filter("default")), message, "{name}");
+        assert_eq!(
+            decode(&golden_bytes(name), &filter("default")),
+            message,
+            "{name}"
+        );
         let encoded = encode_stream(&message, "default", compress);
-        assert_eq!(encoded, golden(name), "{name}");
+        assert_eq!(encoded, golden_bytes(name), "{name}");
     }
 }
 
@@ -101,13 +105,14 @@ fn headers_and_entries_of_go_are_decoded() {
         (header(true, 1, 200), "push-pull-header-signed"),
         (header(false, 130, 70_000), "push-pull-header-signed-large"),
     ] {
-        let header = body::decode_push_pull_header(&golden(bytes), &lenient("default"));
+        let header =
+            body::decode_push_pull_header(&golden_bytes(bytes), &lenient_filter("default"));
         assert_eq!(header, Ok(expected));
     }
-    let bytes = golden("push-node");
+    let bytes = golden_bytes("push-node");
     assert_eq!(body::decode_push_node(&bytes), Ok(node("node-a")));
     assert_eq!(
-        body::decode_user_header(&golden("user-header-signed")),
+        body::decode_user_header(&golden_bytes("user-header-signed")),
         Ok(200)
     );
 }
@@ -119,7 +124,7 @@ fn each_state_is_written_as_its_number() {
         let message = push_pull(vec![PushNode { state, ..node("n") }], "");
         let stream = encode_stream(&message, "", false);
         assert_eq!(decode(&stream, &filter("")), message);
-        let entry = body::decode_push_node(&node_with("State", &[number]));
+        let entry = body::decode_push_node(&node_map_with_field("State", &[number]));
         assert_eq!(entry.unwrap().state, state);
     }
 }
@@ -158,7 +163,7 @@ fn misplaced_message_types_are_rejected_at_the_first_byte() {
     assert_eq!(refused(&[244, 0]), LabelProblem::Malformed.into());
     let twice = packet::compress(&packet::compress(b"\x0d\x81\xa5Error\xa0"));
     assert_eq!(refused(&twice), WireError::Nesting);
-    let empty = golden("compress-nothing");
+    let empty = golden_bytes("compress-nothing");
     assert_eq!(refused(&empty), WireError::EmptyMessage);
 }
 
@@ -193,8 +198,8 @@ fn truncated_compressed_message_is_an_error() {
 #[test]
 fn other_cluster_is_refused_at_the_head() {
     // The entry and the state that the heads declare never arrive.
-    let nameless = exchange_head(b"\x01", b"\x05");
-    let named = golden("push-pull-header");
+    let nameless = push_pull_header(b"\x01", b"\x05");
+    let named = golden_bytes("push-pull-header");
     for (head, name) in [
         ([vec![6], named].concat(), "\"default\""),
         (nameless, "no name"),
@@ -205,10 +210,10 @@ fn other_cluster_is_refused_at_the_head() {
         let error = decoder.feed(&[*last]).unwrap_err().to_string();
         assert_eq!(error, format!("pushPullHeader of another cluster: {name}"));
     }
-    let nameless = decode(&exchange_head(b"\x00", b"\x00"), &lenient("lab"));
+    let nameless = decode(&push_pull_header(b"\x00", b"\x00"), &lenient_filter("lab"));
     assert_eq!(nameless, StreamMessage::PushPull(PushPull::default()));
     // Pings pass regardless of the cluster.
-    let ping = StreamMessage::Ping(probe(1, "a"));
+    let ping = StreamMessage::Ping(ping_body(1, "a"));
     let stream = encode_stream(&ping, "other", true);
     assert_eq!(decode(&stream, &filter("lab")), ping);
 }
@@ -220,9 +225,9 @@ fn bad_entries_are_skipped_one_by_one() {
         ("Addr", b"\xa3\x01\x02\x03"),
         ("Incarnation", b"\x00"),
         ("Incarnation", b"\xa1x"),
-        ("Meta", &raw(&[0; 513])),
-        ("Meta", &raw(&[0; 60_000])),
-        ("Name", &raw(&[b'n'; 256])),
+        ("Meta", &msgpack_string(&[0; 513])),
+        ("Meta", &msgpack_string(&[0; 60_000])),
+        ("Name", &msgpack_string(&[b'n'; 256])),
         ("Name", b"\xa2a\n"),
         ("Name", b"\xa0"),
         ("Name", b"\xa1\xff"),
@@ -233,16 +238,16 @@ fn bad_entries_are_skipped_one_by_one() {
         ("Vsn", b"\xc0"),
         ("Vsn", b"\xa3\x01\x05\x02"),
     ] {
-        let longest_name = node_with("Name", &raw(&[b'n'; 255]));
-        let longest_meta = node_with("Meta", &raw(&[0; 512]));
+        let longest_name = node_map_with_field("Name", &msgpack_string(&[b'n'; 255]));
+        let longest_meta = node_map_with_field("Meta", &msgpack_string(&[0; 512]));
         let entries = [
             longest_name,
-            node_with(field, value),
+            node_map_with_field(field, value),
             vec![0x80],
             longest_meta,
         ]
         .concat();
-        let plain = [exchange_head(b"\x04", b"\x02"), entries, b"ok".to_vec()].concat();
+        let plain = [push_pull_header(b"\x04", b"\x02"), entries, b"ok".to_vec()].concat();
         for stream in [packet::compress(&plain), plain] {
             let mut decoder = StreamDecoder::new(filter(""));
             let Ok(StreamProgress::Complete(StreamMessage::PushPull(table))) =
@@ -264,7 +269,11 @@ fn entry_that_cannot_be_skipped_ends_the_stream() {
         (&[0xc1][..], MsgpackProblem::Reserved),
         (&[0x91; 17], MsgpackProblem::TooDeep),
     ] {
-        let stream = [exchange_head(b"\x02", b"\x00"), map(&[("Name", value)])].concat();
+        let stream = [
+            push_pull_header(b"\x02", b"\x00"),
+            msgpack_map(&[("Name", value)]),
+        ]
+        .concat();
         let structure = "pushNodeState";
         assert_eq!(refused(&stream), WireError::Msgpack { structure, problem });
     }
@@ -272,7 +281,8 @@ fn entry_that_cannot_be_skipped_ends_the_stream() {
 
 #[test]
 fn error_text_is_capped_and_printable() {
-    let reply = |reason: &str| structure(13, &[("Error", &raw(reason.as_bytes()))]);
+    let reply =
+        |reason: &str| message_with_fields(13, &[("Error", &msgpack_string(reason.as_bytes()))]);
     let longest = "x".repeat(ERROR_TEXT_BYTES_MAX);
     for (sent, expected) in [("no\x1b[2Jkey\n", "no [2Jkey "), (&longest, &longest)] {
         let message = decode(&reply(sent), &filter(""));

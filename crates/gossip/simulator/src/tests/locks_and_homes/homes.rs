@@ -160,7 +160,7 @@ impl LockSimulation {
         match purpose {
             Purpose::Round => {
                 let agreement = own.agreement.as_mut().unwrap();
-                agreement.handle_exchanged(unconfirmed, &mut own.table, &seen);
+                agreement.handle_exchange_result(unconfirmed, &mut own.table, &seen);
                 agreement.handle_change(&own.table, &seen);
                 own.has_compared = true;
             }

@@ -90,7 +90,7 @@ impl LockSimulation {
         for run in &mut own.runs {
             run.starts = 0;
         }
-        self.hold(id, HolderMachine::handle_jobs);
+        self.hold(id, HolderMachine::handle_jobs_changed);
     }
 
     fn observe_locks(&self, id: HostId) -> LockContext {
@@ -310,11 +310,11 @@ impl LockSimulation {
                 };
                 run.stage = Stage::RunsUntil(now + seconds * SECOND);
                 run.starts += 1;
-                self.hold(id, HolderMachine::handle_jobs);
+                self.hold(id, HolderMachine::handle_jobs_changed);
             }
             Stage::RunsUntil(end) if *end <= now => {
                 run.stage = Stage::Idle;
-                self.hold(id, HolderMachine::handle_jobs);
+                self.hold(id, HolderMachine::handle_jobs_changed);
             }
             _ => {}
         }

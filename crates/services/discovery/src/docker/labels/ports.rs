@@ -30,9 +30,9 @@ use super::{
 use crate::{Diagnostic, binding::PublishedTcpPort, docker::project};
 
 /// Maximum number of a container's IP addresses that its health check may use.
-const CHECKED_ADDRESSES_MAX: usize = 4;
+const HEALTH_CHECK_ADDRESSES_MAX: usize = 4;
 /// Maximum number of a container's published port bindings that are kept for its health check.
-const BINDINGS_MAX: usize = 1024;
+const BINDINGS_PER_CONTAINER_MAX: usize = 1024;
 
 /// The ports of one container.
 #[derive(Debug, Default)]
@@ -92,7 +92,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         let exposed = container
             .ports()
             .iter()
-            .filter(|listed| listed.private() == port);
+            .filter(|listed| listed.container_port() == port);
         let mut protocols = exposed.filter_map(|listed| Protocol::parse(listed.kind()));
         private.insert((port, protocols.next().unwrap_or(Protocol::Tcp)));
         private.extend(protocols.map(|protocol| (port, protocol)));
@@ -108,7 +108,10 @@ pub(in crate::docker) fn with_unlisted_ports(
     inspected: &[PublishedPort],
 ) -> Container {
     let is_labelled = |port: &PublishedPort| {
-        container.port_label(port.private()).is_some() && port.public().is_none()
+        container
+            .service_port_label(port.container_port())
+            .is_some()
+            && port.host_port().is_none()
     };
     container.with_exposed_ports(
         inspected
@@ -138,7 +141,7 @@ pub(in crate::docker) fn unpublishable_ports(
 ) -> Vec<u16> {
     let is_of_family = |ip: IpAddr| ip.is_ipv4() == advertise_ip.to_canonical().is_ipv4();
     let is_routed = |port: &PublishedPort| {
-        port.public().is_none() && without_brackets(port.ip()).parse().is_ok_and(is_of_family)
+        port.host_port().is_none() && without_brackets(port.ip()).parse().is_ok_and(is_of_family)
     };
     let lacks_family =
         container.addresses().next().is_some() && !container.addresses().any(is_of_family);
@@ -148,12 +151,12 @@ pub(in crate::docker) fn unpublishable_ports(
     let published = container
         .ports()
         .iter()
-        .filter(|port| port.public().is_some());
-    let labelled = published.filter(|port| service_port(container, port.private()) != 0);
+        .filter(|port| port.host_port().is_some());
+    let labelled = published.filter(|port| service_port(container, port.container_port()) != 0);
     let (open, closed): (Vec<_>, Vec<_>) =
         labelled.partition(|port| announced_ip(port, advertise_ip).is_some());
-    let mut ports = BTreeSet::from_iter(closed.into_iter().map(PublishedPort::private));
-    ports.retain(|number| open.iter().all(|port| port.private() != *number));
+    let mut ports = BTreeSet::from_iter(closed.into_iter().map(PublishedPort::container_port));
+    ports.retain(|number| open.iter().all(|port| port.container_port() != *number));
     ports.into_iter().collect()
 }
 
@@ -212,11 +215,11 @@ impl ContainerPorts {
         warnings: &mut Vec<Diagnostic>,
     ) {
         for listed in container.ports() {
-            let (Some(port), Some(protocol)) = (listed.public(), Protocol::parse(listed.kind()))
+            let (Some(port), Some(protocol)) = (listed.host_port(), Protocol::parse(listed.kind()))
             else {
                 continue;
             };
-            let private = listed.private();
+            let private = listed.container_port();
             let service_port = service_port(container, private);
             if let Some(host) = HostAddress::parse(listed.ip())
                 && protocol == Protocol::Tcp
@@ -253,7 +256,7 @@ impl ContainerPorts {
     fn add_container_ports(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
             let protocol = Protocol::parse(listed.kind())?;
-            (listed.private() != 0).then(|| (protocol, listed.private()))
+            (listed.container_port() != 0).then(|| (protocol, listed.container_port()))
         });
         let mut own: Vec<(Protocol, u16)> = exposed.collect();
         for (label, _) in container.labels() {
@@ -293,7 +296,7 @@ impl ContainerPorts {
     fn sorted(mut self) -> Self {
         self.bindings.sort_unstable();
         self.bindings.dedup();
-        self.bindings.truncate(BINDINGS_MAX);
+        self.bindings.truncate(BINDINGS_PER_CONTAINER_MAX);
         self
     }
 
@@ -323,9 +326,9 @@ fn has_announced_binding(
     advertise_ip: IpAddr,
 ) -> bool {
     container.ports().iter().any(|other| {
-        other.private() == port.private()
+        other.container_port() == port.container_port()
             && other.kind() == port.kind()
-            && other.public().is_some()
+            && other.host_port().is_some()
             && announced_ip(other, advertise_ip).is_some()
     })
 }
@@ -343,7 +346,7 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     let (same, other): (Vec<IpAddr>, Vec<IpAddr>) =
         all.into_iter().partition(|ip| ip.is_ipv6() == is_ipv6);
     let mut ips = if same.is_empty() { other } else { same };
-    ips.truncate(CHECKED_ADDRESSES_MAX);
+    ips.truncate(HEALTH_CHECK_ADDRESSES_MAX);
     ips
 }
 
@@ -378,7 +381,7 @@ fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic
 /// Returns the ServicePort that a `ServicePort_` label assigns to a container port; 0 if the label
 /// is missing or invalid.
 fn service_port(container: &Container, private: u16) -> u16 {
-    let value = container.port_label(private);
+    let value = container.service_port_label(private);
     value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 

@@ -17,7 +17,7 @@ use crate::{ContainerEdit, Diagnostic};
 const SUGGESTED_PORTS_MAX: usize = 4;
 /// Start of the range of 10,000 ports from which suggested ServicePorts are taken. It lies below
 /// the range in which Docker publishes random ports.
-const SPARE_PORT_RANGE_START: u16 = 20_000;
+const SUGGESTED_PORT_RANGE_START: u16 = 20_000;
 
 /// Returns at most one diagnostic for each `ServicePort_` label of the container.
 pub(super) fn diagnose_port_labels(
@@ -30,17 +30,17 @@ pub(super) fn diagnose_port_labels(
             let text = format!(
                 "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
             );
-            let remark = Diagnostic::new(text).remove_label(label);
+            let diagnostic = Diagnostic::new(text).remove_label(label);
             let meant =
                 leading_port(suffix).or_else(|| unlabelled_ports(container).first().copied());
-            return Some(meant.iter().fold(remark, |remark, port| {
-                remark.set_label(&port_label_name(*port), value)
+            return Some(meant.iter().fold(diagnostic, |diagnostic, port| {
+                diagnostic.set_label(&port_label_name(*port), value)
             }));
         };
         if is_unpublished(container, port)
-            && let Some(remark) = diagnose_unpublished(container, port, value)
+            && let Some(diagnostic) = diagnose_unpublished(container, port, value)
         {
-            return Some(remark);
+            return Some(diagnostic);
         }
         let (reason, meant) = match value.parse() {
             Ok(number) if context.rules.agent_ports.contains(&number) => {
@@ -52,8 +52,9 @@ pub(super) fn diagnose_port_labels(
                 leading_port(value),
             ),
         };
-        let meant = meant
-            .unwrap_or_else(|| spare_service_port(context.naming.service_name(container), port));
+        let meant = meant.unwrap_or_else(|| {
+            suggest_unused_service_port(context.naming.service_name(container), port)
+        });
         Some(ignored_label_diagnostic(label, value, reason).set_label(label, meant))
     })
 }
@@ -70,9 +71,9 @@ fn leading_port(text: &str) -> Option<u16> {
 
 /// Returns a ServicePort to suggest. It is probably unused, and all instances of a service get the
 /// same suggestion.
-pub(super) fn spare_service_port(service: &str, port: u16) -> u16 {
+pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-    SPARE_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
+    SUGGESTED_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
 }
 
 /// Diagnoses the label of an unpublished container port; `None` if it is a valid private port.
@@ -86,27 +87,27 @@ pub(super) fn diagnose_unpublished(
     value: &str,
 ) -> Option<Diagnostic> {
     let label = port_label_name(port);
-    let remark = |state: &str, hint: &str| {
+    let diagnostic = |state: &str, hint: &str| {
         Diagnostic::new(format!(
             "label {label} has no effect: container port {port} is not {state}; {hint}"
         ))
     };
     let is_in = |network| container.networks().any(|(name, _)| name == network);
     if is_in(HOST_NETWORK) {
-        let remark = remark("published", "the container shares the host's network");
-        return Some(remark.set_label(NETWORK_LABEL, HOST_NETWORK));
+        let diagnostic = diagnostic("published", "the container shares the host's network");
+        return Some(diagnostic.set_label(NETWORK_LABEL, HOST_NETWORK));
     } else if is_in(NO_NETWORK) {
-        return Some(remark("published", "the container has no network"));
+        return Some(diagnostic("published", "the container has no network"));
     }
     let mut listed = container.ports().iter();
-    let mut published = listed.clone().filter(|listed| listed.public().is_some());
-    if listed.any(|listed| listed.private() == port) {
+    let mut published = listed.clone().filter(|listed| listed.host_port().is_some());
+    if listed.any(|listed| listed.container_port() == port) {
         return None;
     }
     let open = unlabelled_ports(container);
     let moved = |hint: String, to, value: &str| {
-        let remark = remark("exposed", &hint).remove_label(&label);
-        Some(remark.set_label(&port_label_name(to), value))
+        let diagnostic = diagnostic("exposed", &hint).remove_label(&label);
+        Some(diagnostic.set_label(&port_label_name(to), value))
     };
     let expose = format!("add --expose {port}");
     if let Some(inner) = value.parse().ok().filter(|inner| open.contains(inner)) {
@@ -114,15 +115,15 @@ pub(super) fn diagnose_unpublished(
         moved(hint, inner, &port.to_string())
     } else if let Some(listed) = published
         .clone()
-        .find(|listed| listed.public() == Some(port))
+        .find(|listed| listed.host_port() == Some(port))
     {
         let hint = format!(
             "{port} is the port on the host, but the label needs the port in the container: {}",
-            port_label_name(listed.private())
+            port_label_name(listed.container_port())
         );
-        moved(hint, listed.private(), value)
+        moved(hint, listed.container_port(), value)
     } else if let [only] = open[..]
-        && published.any(|listed| listed.private() == only)
+        && published.any(|listed| listed.container_port() == only)
     {
         let hint = format!("{expose}, unless the program listens on {only}");
         moved(hint, only, value)
@@ -139,12 +140,15 @@ pub(super) fn diagnose_wrong_ip_family(
     listed: &PublishedPort,
     advertise_ip: IpAddr,
 ) -> Diagnostic {
-    let (port, public) = (listed.private(), listed.public().unwrap_or_default());
+    let (port, public) = (
+        listed.container_port(),
+        listed.host_port().unwrap_or_default(),
+    );
     let (wrong, right) = match advertise_ip.to_canonical() {
         IpAddr::V4(_) => ("[::]", "0.0.0.0"),
         IpAddr::V6(_) => ("0.0.0.0", "[::]"),
     };
-    let remark = |hint: String| {
+    let diagnostic = |hint: String| {
         Diagnostic::new(format!(
             "label {SERVICE_PORT_LABEL_PREFIX}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
          which is not open at {advertise_ip}, this host's address; {hint}"
@@ -152,12 +156,12 @@ pub(super) fn diagnose_wrong_ip_family(
     };
     let option = format!("{right}::{port}{}", protocol_suffix(listed));
     let publication = format!("-p {}", shell_quote(&option));
-    if container.network_owner().is_some() {
-        remark(format!(
+    if container.network_namespace_owner().is_some() {
+        diagnostic(format!(
             "start the container that owns the network with {publication}, too"
         ))
     } else {
-        remark(format!(
+        diagnostic(format!(
             "publish it at that address too, with {publication}"
         ))
         .with_edit(ContainerEdit::Publish(port, option))
@@ -173,14 +177,14 @@ fn protocol_suffix(listed: &PublishedPort) -> &'static str {
 /// [`SUGGESTED_PORTS_MAX`]. They are sorted by number, published ports first.
 pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     let is_open = |port: &&PublishedPort| {
-        let label = format!("{SERVICE_PORT_LABEL_PREFIX}{}", port.private());
-        port.private() != 0
+        let label = format!("{SERVICE_PORT_LABEL_PREFIX}{}", port.container_port());
+        port.container_port() != 0
             && Protocol::parse(port.kind()) == Some(Protocol::Tcp)
             && container.label(&label).is_none()
     };
     let open = container.ports().iter().filter(is_open);
     let mut ports: Vec<_> = open
-        .map(|port| (port.public().is_none(), port.private()))
+        .map(|port| (port.host_port().is_none(), port.container_port()))
         .collect();
     ports.sort_unstable();
     let mut ports: Vec<u16> = ports.into_iter().map(|(_, port)| port).collect();

@@ -56,7 +56,7 @@ fn maps_all_record_fields() {
             proxy_mode: "http".into(),
             weight: None,
             locality: None,
-            traits: catalog::Tags::default(),
+            tags: catalog::Tags::default(),
             status: Status::Unknown,
         }
     );
@@ -326,7 +326,7 @@ fn warnings_are_bounded() {
         .map(|number| (format!("ServicePort_x{number}"), json!("1")))
         .collect();
     let result = mapped(&container(Value::Object(labels), &[]));
-    assert_eq!(result.warnings.len(), WARNINGS_MAX);
+    assert_eq!(result.warnings.len(), WARNINGS_PER_CONTAINER_MAX);
     assert!(result.instance.is_some());
 }
 
@@ -475,7 +475,7 @@ fn our_backup_label_overrides_the_plain_one() {
         labels["ServicePort_80"] = json!("9000");
         let mapped = mapped(&container(labels.clone(), &[("0.0.0.0", 80, 32768, "tcp")]));
         assert_eq!(mapped.warnings, [], "{labels}");
-        let traits = mapped.instance.unwrap().service.traits;
+        let traits = mapped.instance.unwrap().service.tags;
         assert_eq!(traits.is_backup(), is_backup, "{labels}");
     }
 }

@@ -2,7 +2,7 @@
 //! Registrator's variables. Pure.
 //!
 //! Many images use `SERVICE_NAME` or `ServiceName` themselves, so a name alone is not reported.
-//! Other variables may be secrets, so [`select_label_like`] keeps only the few that are needed.
+//! Other variables may be secrets, so [`select_label_like_variables`] keeps only the few that are needed.
 
 use docker::Container;
 
@@ -21,24 +21,24 @@ const REGISTRATOR_NAME_VARIABLE: &str = "SERVICE_NAME";
 const REGISTRATOR_TAGS_VARIABLE: &str = "SERVICE_TAGS";
 const REGISTRATOR_CHECK_PREFIX: &str = "SERVICE_CHECK_";
 /// Maximum number of environment variables that are kept per container.
-const VARIABLES_MAX: usize = 32;
+const VARIABLES_PER_CONTAINER_MAX: usize = 32;
 
 /// Environment variables as `(name, value)` pairs.
 pub(in crate::docker) type Variables = Vec<(String, String)>;
 
 /// Selects the variables that resemble labels from a container's `NAME=value` list. The values of
 /// Registrator's variables are dropped, except for service names.
-pub(in crate::docker) fn select_label_like(environment: &[String]) -> Variables {
+pub(in crate::docker) fn select_label_like_variables(environment: &[String]) -> Variables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
         let value = if is_registrator_hint(name) { "" } else { value };
-        (is_registrator_hint(name) || is_like_label(name))
+        (is_registrator_hint(name) || resembles_label_name(name))
             .then(|| (name.to_owned(), value.to_owned()))
     });
-    variables.take(VARIABLES_MAX).collect()
+    variables.take(VARIABLES_PER_CONTAINER_MAX).collect()
 }
 
-fn is_like_label(name: &str) -> bool {
+fn resembles_label_name(name: &str) -> bool {
     is_label_exposed_by_api(name)
         || [SERVICE_NAME_VARIABLE, REGISTRATOR_NAME_VARIABLE].contains(&name)
         || registrator_port(name).is_some()
@@ -98,13 +98,13 @@ fn diagnose_sidecar_variables(
     let texts = unlabelled
         .iter()
         .map(|(name, _, value)| format!("{name}={}", redacted_excerpt(value)));
-    let remark = Diagnostic::new(format!(
+    let diagnostic = Diagnostic::new(format!(
         "variables (-e) have no effect, the agent reads labels (-l): {}",
         Vec::from_iter(texts).join(" ")
     ));
     let labels = unlabelled.iter();
-    Some(labels.fold(remark, |remark, (_, label, value)| {
-        remark.set_label(label, value)
+    Some(labels.fold(diagnostic, |diagnostic, (_, label, value)| {
+        diagnostic.set_label(label, value)
     }))
 }
 
@@ -126,20 +126,20 @@ fn diagnose_registrator_variables(
     if !is_unlabelled(container, naming) {
         return None;
     }
-    let mut remark = Diagnostic::new(format!(
+    let mut diagnostic = Diagnostic::new(format!(
         "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER_LABEL}=false hides a container",
         redacted_excerpt(service)
     ));
     if let Some(label) = naming.label() {
-        remark = remark.set_label(label, service);
+        diagnostic = diagnostic.set_label(label, service);
     }
     if let Some(port) = port {
-        remark = remark.set_label(
+        diagnostic = diagnostic.set_label(
             &format!("{SERVICE_PORT_LABEL_PREFIX}{port}"),
-            remedy::spare_service_port(service, port),
+            remedy::suggest_unused_service_port(service, port),
         );
     }
-    Some(remark)
+    Some(diagnostic)
 }
 
 #[cfg(test)]
@@ -154,10 +154,13 @@ mod tests {
         let ports = json!([{"PrivatePort": 80, "Type": "tcp"}]);
         let container = parse(json!({"Id": "a", "Labels": labels, "Ports": ports}));
         let variables =
-            select_label_like(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
+            select_label_like_variables(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
         assert!(!format!("{variables:?}").contains("s3cret"));
-        let remark = diagnose_misplaced_labels(&container, &variables, &ServiceNaming::default());
-        let edits = remark.into_iter().flat_map(|remark| remark.edits);
+        let diagnostic =
+            diagnose_misplaced_labels(&container, &variables, &ServiceNaming::default());
+        let edits = diagnostic
+            .into_iter()
+            .flat_map(|diagnostic| diagnostic.edits);
         let names = edits.map(|edit| match edit {
             ContainerEdit::Label(name, _) => name,
             other @ ContainerEdit::Publish(..) => panic!("{other:?}"),

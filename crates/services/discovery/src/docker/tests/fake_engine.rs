@@ -414,7 +414,7 @@ fn config(endpoint: EngineEndpoint) -> DockerConfig {
         has_gossip_key: false,
         endpoint,
         naming: ServiceNaming::default(),
-        rules: LabelRules::default(),
+        rules: LabelValidationRules::default(),
         hold: None,
         hostname: "node-a".into(),
         advertise_ip,

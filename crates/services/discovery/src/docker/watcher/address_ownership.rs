@@ -10,13 +10,13 @@ use hyper::StatusCode;
 
 use super::{
     DockerWatcher, SessionEnd,
-    isolation::{Reachability, is_process_of},
+    isolation::{Reachability, is_process_in_container},
 };
 use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 
 /// Maximum number of `--network container:…` links to follow in order to find the container that
 /// owns a network.
-const OWNER_CHAIN_LENGTH_MAX: usize = 8;
+const NETWORK_SHARING_DEPTH_MAX: usize = 8;
 
 impl DockerWatcher {
     /// Determines the address ownership of the container with this full ID and main PID. Call this
@@ -29,10 +29,10 @@ impl DockerWatcher {
         &self,
         id: &str,
         process: Option<u32>,
-        way: &Reachability,
+        reachability: &Reachability,
     ) -> AddressOwnership {
-        let port = way.bridged_ip().and_then(bridge_port);
-        let process = process.filter(|process| is_process_of(*process, id));
+        let port = reachability.bridged_ip().and_then(bridge_port);
+        let process = process.filter(|process| is_process_in_container(*process, id));
         let owner = match self.inspect_network_owner(id).await {
             Ok(owner) => owner,
             // A Docker socket proxy denies inspections, so trust the listing.
@@ -41,7 +41,7 @@ impl DockerWatcher {
             }
             Err(_) => return AddressOwnership::Unknown,
         };
-        let has_address = way
+        let has_address = reachability
             .bridged_ip()
             .is_none_or(|ip| owner.addresses.contains(&ip));
         if owner.running_since.is_none() || !has_address {
@@ -54,7 +54,7 @@ impl DockerWatcher {
     /// container itself.
     async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
         let mut inspected = self.client.inspect(id).await?;
-        for _ in 0..OWNER_CHAIN_LENGTH_MAX {
+        for _ in 0..NETWORK_SHARING_DEPTH_MAX {
             let Some(owner) = inspected.network_mode.strip_prefix("container:") else {
                 break;
             };
@@ -80,13 +80,13 @@ impl DockerWatcher {
     pub(super) async fn withdraw_exited(&mut self) -> Result<(), SessionEnd> {
         let ended = self
             .announced_private_ports()
-            .filter(|(_, private)| has_lost_address(private.residence));
+            .filter(|(_, private)| has_lost_address(private.address_ownership));
         for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
             tracing::info!(
                 instance = id,
                 "the container no longer has its address; withdrawing it"
             );
-            self.withdraw(&id).await?;
+            self.withdraw_without_exit_event(&id).await?;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::containers::{CallerIndex, CallerKey, RunningCaller};
 
 /// Maximum length of a calling container's service name, in bytes. Needed because the labels of
 /// unannounced containers are not validated.
-const NAME_BYTES_MAX: usize = 255;
+const CALLER_NAME_BYTES_MAX: usize = 255;
 
 /// Which containers a listing covers.
 pub(super) enum ListingScope {
@@ -33,7 +33,7 @@ pub(super) enum ListingScope {
 
 impl DockerWatcher {
     /// Records the time at which a container gets or loses its IP addresses.
-    pub(super) fn record_lease_times(&mut self, event: &EngineEvent) {
+    pub(super) fn record_ip_lease_times(&mut self, event: &EngineEvent) {
         let nanos = event.at.and_then(|nanos| u64::try_from(nanos).ok());
         let time = nanos.map_or_else(SystemTime::now, |nanos| {
             SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
@@ -52,7 +52,7 @@ impl DockerWatcher {
     }
 
     /// Whether a container is in the [`CallerIndex`] as running, even if it is not announced.
-    pub(super) fn is_caller(&self, id: &str) -> bool {
+    pub(super) fn is_in_caller_index(&self, id: &str) -> bool {
         self.config.sources_tx.borrow().containers.is_running(id)
     }
 
@@ -60,7 +60,7 @@ impl DockerWatcher {
     pub(super) async fn record_callers(&mut self, listed: &[Container], scope: ListingScope) {
         let running: Vec<&Container> = listed
             .iter()
-            .filter(|container| self.runs_here(container))
+            .filter(|container| self.is_running_on_local_daemon(container))
             .collect();
         let ids = running.iter().map(|container| container.id.clone());
         let mut groups = find_cgroups(ids.collect()).await;
@@ -79,7 +79,7 @@ impl DockerWatcher {
         });
     }
 
-    fn runs_here(&self, container: &Container) -> bool {
+    fn is_running_on_local_daemon(&self, container: &Container) -> bool {
         let event_override = self.tracked.event_override(&container.id, Instant::now());
         self.client.is_local()
             && !container.is_restarting()
@@ -99,7 +99,7 @@ impl DockerWatcher {
             ContainerNetwork::Own | ContainerNetwork::Absent(_) => container,
         };
         let name = Some(self.config.naming.service_name(owner));
-        let name = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        let name = name.filter(|name| (1..=CALLER_NAME_BYTES_MAX).contains(&name.len()));
         let addresses = container.addresses().map(CallerKey::Address);
         let groups = groups.into_iter().map(CallerKey::ControlGroup);
         let created = u64::try_from(container.created.unwrap_or_default()).unwrap_or_default();

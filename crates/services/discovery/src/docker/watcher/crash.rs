@@ -25,8 +25,8 @@ use super::{
 use crate::{Crash, Instance, SourceEvent};
 
 /// How long a crashed `--rm` container stays announced after Docker has removed it.
-const REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
-const REMOVED_CRASHES_MAX: usize = 256;
+const AUTO_REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
+const AUTO_REMOVED_CRASHES_MAX: usize = 256;
 
 impl DockerWatcher {
     /// Describes the crash of a container that has just exited with this code; `None` if it was
@@ -40,7 +40,7 @@ impl DockerWatcher {
     ) -> Option<Crash> {
         let short = short_id(id);
         // Some container runtimes send the stop event before the exit event.
-        if self.is_stopping(id) || self.is_stopped(id) {
+        if self.is_stopping(id) || self.was_stopped_deliberately(id) {
             return None;
         }
         // A failing `docker compose run` command is not a crash, even if `--use-aliases` made its
@@ -62,8 +62,8 @@ impl DockerWatcher {
 
     /// Whether a container that has just exited with this code was stopped by a signal that no
     /// event reported.
-    pub(super) async fn is_unreported_stop(&mut self, id: &str, exit_code: i64) -> bool {
-        if self.client.reports_signals() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
+    pub(super) async fn was_stopped_without_event(&mut self, id: &str, exit_code: i64) -> bool {
+        if self.client.emits_stop_signal_events() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
             return false;
         }
         // Inspecting delays the removal of the container's routes, so only do it for SIGKILL, which
@@ -79,7 +79,7 @@ impl DockerWatcher {
 
     /// Records that a process of the container was OOM-killed. This event may arrive after the exit
     /// event.
-    pub(super) async fn note_out_of_memory(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_oom_event(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).is_out_of_memory = true;
         let announced = self.announced.get_mut(short_id(id));
         tracing::warn!(
@@ -101,15 +101,15 @@ impl DockerWatcher {
     }
 
     /// Returns the container's announced instance, if it is marked as crashed.
-    pub(super) fn known_crash(&self, id: &str) -> Option<&Instance> {
+    pub(super) fn announced_crashed_instance(&self, id: &str) -> Option<&Instance> {
         let announced = self.announced.get(id);
         announced.filter(|instance| instance.crash.is_some())
     }
 
     /// Keeps the crash of a `--rm` container announced after Docker removes it. Containers that
     /// offer no port are skipped, as they are most likely failed one-off commands.
-    pub(super) async fn keep_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
-        let crashed = self.known_crash(short_id(id));
+    pub(super) async fn keep_crash_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
+        let crashed = self.announced_crashed_instance(short_id(id));
         if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_routable))
         {
             return Ok(());
@@ -118,7 +118,9 @@ impl DockerWatcher {
             Ok(container) => container.removes_itself,
             // If the container is already gone so soon after its exit, it must have had `--rm`.
             // That does not follow for a replayed event, which may be old.
-            Err(error) => matches!(error, EngineError::NotFound { .. }) && !self.is_replay(),
+            Err(error) => {
+                matches!(error, EngineError::NotFound { .. }) && !self.may_be_replaying_events()
+            }
         };
         let Some(instance) = self
             .announced
@@ -128,7 +130,7 @@ impl DockerWatcher {
             return Ok(());
         };
         if let Some(crash) = &mut instance.crash {
-            crash.kept_until = Some(Instant::now() + REMOVED_CRASH_TTL);
+            crash.kept_until = Some(Instant::now() + AUTO_REMOVED_CRASH_TTL);
         }
         let instance = instance.clone();
         self.publish_exit_problems();
@@ -137,16 +139,16 @@ impl DockerWatcher {
 
     /// Whether the instance is a crashed `--rm` container, which stays announced after Docker
     /// removes it.
-    pub(super) fn outlasts_removal(&self, id: &str) -> bool {
+    pub(super) fn is_crash_kept_after_removal(&self, id: &str) -> bool {
         self.announced.get(id).and_then(crash_kept_until).is_some()
     }
 
     /// Returns the crashed `--rm` containers that stay announced although Docker has removed them.
     /// Skips those that have expired, or that one of the `listed` instances replaces.
-    pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
+    pub(super) fn retained_crashed_instances(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
         let kept = all.filter(|instance| is_crash_outdated(instance, listed.iter()) == Some(false));
-        kept.take(REMOVED_CRASHES_MAX).cloned().collect()
+        kept.take(AUTO_REMOVED_CRASHES_MAX).cloned().collect()
     }
 
     /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
@@ -170,7 +172,7 @@ impl DockerWatcher {
             .is_some_and(|tracked| tracked.is_stopping(Instant::now()))
     }
 
-    pub(super) fn is_stopped(&self, id: &str) -> bool {
+    pub(super) fn was_stopped_deliberately(&self, id: &str) -> bool {
         self.tracked
             .get(id)
             .is_some_and(|tracked| tracked.is_stopped)
@@ -179,7 +181,8 @@ impl DockerWatcher {
     /// Whether the container has a service name or a service port, and is not hidden.
     pub(super) fn is_service(&self, container: &Container) -> bool {
         let is_named = self.config.naming.service_name(container) != container.image();
-        (is_named || container.has_port_labels()) && !labels::is_hidden(container)
+        (is_named || container.has_service_port_labels())
+            && !labels::is_hidden_from_discovery(container)
     }
 
     /// Returns the exit code of a project container that Docker could not start, e.g. because a
@@ -190,8 +193,8 @@ impl DockerWatcher {
         if !container.is_unstarted() {
             return None;
         }
-        let traits = project::record_tags(container, &[]);
-        if !traits.is_in_project() || traits.has_data() {
+        let tags = project::service_record_tags(container, &[]);
+        if !tags.is_in_project() || tags.has_data() {
             return None;
         }
         let described = Box::pin(self.client.inspect_full(&container.id))
@@ -202,12 +205,15 @@ impl DockerWatcher {
 
     /// Returns the instance to announce for a listed container that is not running; `None` unless
     /// it has crashed.
-    pub(super) async fn find_crash(&mut self, container: &Container) -> Option<Instance> {
+    pub(super) async fn find_crashed_instance(
+        &mut self,
+        container: &Container,
+    ) -> Option<Instance> {
         let id = short_id(&container.id);
-        if self.is_stopped(id) {
+        if self.was_stopped_deliberately(id) {
             return None;
         }
-        if let Some(crashed) = self.known_crash(id) {
+        if let Some(crashed) = self.announced_crashed_instance(id) {
             let mut instance = crashed.clone();
             if let Some(crash) = &mut instance.crash {
                 // The container may have been renamed.

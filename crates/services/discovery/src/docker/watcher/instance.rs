@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{
     super::{correction::ContainerCorrection, labels},
     DockerWatcher,
-    isolation::PrivatePorts,
+    isolation::PrivatePortAccess,
     problems,
     tracked::{EventOverride, KnownHealth, TrackedContainer},
 };
@@ -30,7 +30,7 @@ impl DockerWatcher {
         let id = short_id(&container.id);
         let event_override = self.tracked.event_override(id, Instant::now());
         if container.is_restarting() {
-            self.note_restart(container, container.exit_code().unwrap_or_default())
+            self.record_container_restart(container, container.exit_code().unwrap_or_default())
                 .await;
         }
         // An event takes precedence over the listing, which may be older.
@@ -41,26 +41,26 @@ impl DockerWatcher {
                 &resumed
             }
             Some(EventOverride::Killed | EventOverride::Ended) => {
-                return self.known_crash(id).cloned();
+                return self.announced_crashed_instance(id).cloned();
             }
-            _ if container.is_restarting() => return self.find_crash(container).await,
+            _ if container.is_restarting() => return self.find_crashed_instance(container).await,
             _ => container,
         };
-        let called = self.as_aliased_one_off(container).await;
+        let called = self.relabel_aliased_one_off(container).await;
         let container = called.as_ref().unwrap_or(container);
         let owner = match self.network_owner(container, listed).await {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,
         };
-        let (container, unpublishable) = self.with_actual_ports(container, owner);
-        self.map_running(&container, listed, event_override, &unpublishable)
+        let (container, unpublishable) = self.with_corrected_ports(container, owner);
+        self.map_running_container(&container, listed, event_override, &unpublishable)
             .await
     }
 
     /// Corrects the ports that Docker's listing omits or misstates, before the `labels` module maps
     /// the container. `owner` is the container whose network it shares. Also returns the ports that
     /// no `-p` option can publish on this host's address.
-    fn with_actual_ports<'a>(
+    fn with_corrected_ports<'a>(
         &self,
         container: &'a Container,
         owner: Option<&Container>,
@@ -69,8 +69,8 @@ impl DockerWatcher {
         if let Some(owner) = owner {
             container = Cow::Owned(container.in_network_of(owner));
         }
-        if self.client.binds_both_families() {
-            container = Cow::Owned(container.bound_to_both_families());
+        if self.client.port_bindings_are_dual_stack() {
+            container = Cow::Owned(container.with_dual_stack_bindings());
         }
         // Treat ports that cannot be published on this host's address as unpublished.
         let unpublishable = labels::unpublishable_ports(&container, self.config.advertise_ip);
@@ -82,7 +82,7 @@ impl DockerWatcher {
 
     /// Maps a container that has not exited: finds its private ports, reads its labels, and reports
     /// its problems.
-    async fn map_running(
+    async fn map_running_container(
         &mut self,
         container: &Container,
         listed: &[Container],
@@ -112,10 +112,10 @@ impl DockerWatcher {
         let mut mapped = labels::map_container(container, context);
         if let Some(instance) = &mut mapped.instance {
             self.compose_projects
-                .drop_removed_services(container, &mut instance.service.traits);
+                .drop_removed_services(container, &mut instance.service.tags);
             if has_docker_check(instance) {
                 let listed = instance.engine_health.take();
-                instance.engine_health = self.health_result(&container.id, listed).await;
+                instance.engine_health = self.fetch_docker_health(&container.id, listed).await;
             }
         }
 
@@ -139,12 +139,13 @@ impl DockerWatcher {
         let has_users = self.has_network_users(&container.id)
             || listed
                 .iter()
-                .any(|other| other.network_owner() == Some(&container.id));
+                .any(|other| other.network_namespace_owner() == Some(&container.id));
         let (remedy, command) = self
             .remedy_and_command(container, &correction, has_users)
             .await;
-        let mistakes = problems::config_problem(container, &mapped.warnings);
-        let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
+        let config_error = problems::config_problem(container, &mapped.warnings);
+        let mut faults =
+            Vec::from_iter(config_error.map(|problem| problem.fix(&remedy).with_command(&command)));
         let mut unreachable =
             private.and_then(|private| private.unreachable_problem(container, &remedy, &command));
         let mut is_unreachable = unreachable.is_some();
@@ -199,7 +200,8 @@ impl DockerWatcher {
         }
         if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_quote(container.display_name()));
-            faults.push(problems::container_warning(container, PAUSED_NOTICE).run(command));
+            faults
+                .push(problems::container_warning(container, PAUSED_NOTICE).with_command(command));
         }
         faults
     }
@@ -211,14 +213,14 @@ impl DockerWatcher {
     async fn add_inspected_diagnostics(
         &mut self,
         container: &Container,
-        private: Option<&PrivatePorts>,
+        private: Option<&PrivatePortAccess>,
         warnings: &mut Vec<Diagnostic>,
     ) -> (Option<String>, Vec<ContainerEdit>) {
         let isolation = self.isolation_notice(container).await;
-        let misplaced = self.misplaced_variables(container).await;
+        let misplaced = self.diagnose_label_like_env_vars(container).await;
         let mut required = Vec::new();
-        for remark in isolation.iter().chain(&misplaced) {
-            required.extend_from_slice(&remark.edits);
+        for diagnostic in isolation.iter().chain(&misplaced) {
+            required.extend_from_slice(&diagnostic.edits);
         }
         if let Some(private) = private {
             required.extend(private.port_publishing_edits(container));
@@ -237,7 +239,7 @@ impl DockerWatcher {
         let until = self
             .tracked
             .get(id)
-            .and_then(TrackedContainer::override_end);
+            .and_then(TrackedContainer::override_expires_at);
         let now = Instant::now();
         let left = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         format!(
@@ -250,7 +252,7 @@ impl DockerWatcher {
 
     /// Returns the result and output of the container's Docker health check. Listings only hold the
     /// result (with Podman, not even that), so the container is inspected once per result.
-    async fn health_result(
+    async fn fetch_docker_health(
         &mut self,
         id: &str,
         listed: Option<EngineHealth>,
@@ -287,7 +289,10 @@ impl DockerWatcher {
 
     /// Reports a container whose entry in Docker's listing could not be decoded, and returns its
     /// last known instance.
-    pub(super) fn skip_unreadable(&mut self, skipped: &UndecodableContainer) -> Option<Instance> {
+    pub(super) fn handle_undecodable_container(
+        &mut self,
+        skipped: &UndecodableContainer,
+    ) -> Option<Instance> {
         let id = skipped.id.as_deref().map_or("", short_id);
         let name = if id.is_empty() { "a container" } else { id };
         let summary = format!("{name} is ignored, its description cannot be decoded");

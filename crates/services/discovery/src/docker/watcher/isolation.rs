@@ -29,7 +29,7 @@ use docker::{
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
-pub(super) use self::reachability::{Reachability, is_process_of};
+pub(super) use self::reachability::{Reachability, is_process_in_container};
 use self::reachability::{ReachabilityTarget, bridge_addresses};
 use super::{
     super::{
@@ -41,7 +41,7 @@ use super::{
 use crate::{ContainerEdit, Diagnostic};
 use net::{
     address_ownership::has_lost_address,
-    interfaces::{bridge_port, interfaces, source_towards},
+    interfaces::{bridge_port, interfaces, source_address_for},
 };
 use sys::task::sleep_until_some;
 
@@ -54,16 +54,16 @@ const ALWAYS_PASSING_CHECK_KIND: &str = "AlwaysSuccessful";
 /// Network of a swarm's routing mesh.
 const SWARM_INGRESS_NETWORK: &str = "ingress";
 /// Podman's user-mode networking modes, in which a container has no address of its own.
-const USER_NETWORK_MODES: [&str; 2] = ["pasta", "slirp4netns"];
+const USER_MODE_NETWORK_NAMES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
 const TESTED_ADDRESSES_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
 /// response takes microseconds.
-const FIRST_TEST_TIMEOUT: Duration = Duration::from_millis(100);
+const FIRST_REACHABILITY_TEST_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout of the connection tests after a container's first one. It is long enough for one TCP
 /// retransmission.
-const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
-const TEST_INTERVAL: Duration = Duration::from_secs(3);
+const REACHABILITY_TEST_TIMEOUT: Duration = Duration::from_millis(1500);
+const REACHABILITY_TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// Start of 240.0.0.0/5, the reserved range that provides placeholder addresses for containers
 /// without a usable one.
 const PLACEHOLDER_IP_START: u32 = 0xf000_0000;
@@ -79,11 +79,11 @@ pub(super) struct ReachabilityTests {
 
 /// How this host reaches a container's private (unpublished) ports.
 #[derive(Debug, Clone)]
-pub(super) struct PrivatePorts {
+pub(super) struct PrivatePortAccess {
     /// The address in the container's service record.
     pub(super) ip: IpAddr,
     pub(super) reachability: Reachability,
-    pub(super) residence: AddressOwnership,
+    pub(super) address_ownership: AddressOwnership,
     pub(super) inspected: ContainerDetails,
     /// The ports on which the container was seen listening. The reachability test covered these
     /// too.
@@ -121,12 +121,12 @@ impl ReachabilityTests {
     }
 }
 
-impl PrivatePorts {
+impl PrivatePortAccess {
     /// Returns the part of this state that routing needs.
     pub(super) fn to_private_container(&self) -> PrivateContainer {
         PrivateContainer {
             ip: self.ip,
-            residence: self.residence,
+            residence: self.address_ownership,
             namespace: self.reachability.namespace,
         }
     }
@@ -134,8 +134,8 @@ impl PrivatePorts {
     /// Whether to determine again which container owns the IP address. That is needed if the
     /// recorded owner has lost the address, or if a detail that was unknown, such as the bridge
     /// port, is now available.
-    fn is_ownership_stale(&self) -> bool {
-        match self.residence {
+    fn is_address_ownership_stale(&self) -> bool {
+        match self.address_ownership {
             AddressOwnership::Unknown => !self.reachability.ip.is_unspecified(),
             AddressOwnership::Known { port: None, .. }
                 if self
@@ -159,7 +159,7 @@ impl PrivatePorts {
         let is_task = container.label(labels::SWARM_SERVICE_LABEL).is_some();
         (is_elsewhere || is_task)
             && !self.reachability.is_bridged
-            && container.network_owner().is_none()
+            && container.network_namespace_owner().is_none()
     }
 
     /// Returns the `-p` options that would make the unreachable ports reachable.
@@ -186,7 +186,7 @@ impl PrivatePorts {
         let Reachability {
             ip,
             unreachable,
-            namespace_error: obstacle,
+            namespace_error,
             ..
         } = &self.reachability;
         let ports: Vec<String> = unreachable.iter().map(u16::to_string).collect();
@@ -200,7 +200,7 @@ impl PrivatePorts {
         let problem = problems::container_warning(container, &fault);
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
-        let problem = problem.clone().confidential(&problem.what);
+        let problem = problem.clone().with_redacted_headline(&problem.what);
         if self.target.addresses.is_empty() && self.engine != DaemonLocation::Remote {
             return Some(
                 problem
@@ -213,8 +213,8 @@ impl PrivatePorts {
             .networks()
             .map(|(name, _)| name)
             .eq([SWARM_INGRESS_NETWORK]);
-        let obstacle =
-            obstacle.filter(|_| self.engine != DaemonLocation::Remote && !is_behind_mesh);
+        let namespace_error =
+            namespace_error.filter(|_| self.engine != DaemonLocation::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
             _ if self.reachability.is_bridged => (
                 format!("{ip} does not answer"),
@@ -241,15 +241,15 @@ impl PrivatePorts {
             true => (remedy, command),
             false => (direct.as_str(), ""),
         };
-        let problem = match obstacle {
-            Some(obstacle) => problem
-                .because(format!("{cause}, and the agent cannot enter the container's network namespace: {obstacle}"))
+        let problem = match namespace_error {
+            Some(namespace_error) => problem
+                .because(format!("{cause}, and the agent cannot enter the container's network namespace: {namespace_error}"))
                 .fix(format!(
                     "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/reference/security.md), or {direct}"
                 )),
             None => problem.because(cause).fix(direct),
         };
-        Some(problem.run(command))
+        Some(problem.with_command(command))
     }
 }
 
@@ -262,48 +262,54 @@ impl DockerWatcher {
         &mut self,
         container: &Container,
         is_leaving: bool,
-    ) -> Option<PrivatePorts> {
+    ) -> Option<PrivatePortAccess> {
         let id = short_id(&container.id);
-        if labels::is_hidden(container) || !labels::may_have_private_ports(container) {
+        if labels::is_hidden_from_discovery(container) || !labels::may_have_private_ports(container)
+        {
             self.tracked.entry(id).private = None;
             return None;
         }
         let previous = self.tracked.entry(id).private.clone();
         let mut private = match previous {
-            Some(previous) if is_leaving && !has_lost_address(previous.residence) => previous,
+            Some(previous) if is_leaving && !has_lost_address(previous.address_ownership) => {
+                previous
+            }
             previous => self.test_private_ports(container, previous).await,
         };
         private.ip = self.ip_to_announce(id, &private.reachability);
         self.tracked.entry(id).private = Some(private.clone());
         let next_round = &mut self.reachability_tests.next_round;
-        next_round.get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
+        next_round.get_or_insert_with(|| Instant::now() + REACHABILITY_TEST_INTERVAL);
         Some(private)
     }
 
     /// Chooses the IP address for a container's service record. This is the container's own
     /// address, unless another container may have the same one; then it is a placeholder address.
     /// The placeholder is derived from the container ID, so that it survives an agent restart.
-    fn ip_to_announce(&self, id: &str, way: &Reachability) -> IpAddr {
-        let Some(entrance) = way.namespace.filter(|_| !way.is_bridged) else {
-            return way.ip;
+    fn ip_to_announce(&self, id: &str, reachability: &Reachability) -> IpAddr {
+        let Some(namespace) = reachability.namespace.filter(|_| !reachability.is_bridged) else {
+            return reachability.ip;
         };
         let is_free = |ip: &IpAddr| {
             let others = self.tracked.iter().filter(|(other_id, _)| *other_id != id);
             let mut others = others.filter_map(|(_, other)| other.private.as_ref());
             others.all(|other| {
-                let inode = other.reachability.namespace.map(|entrance| entrance.inode);
-                other.ip != *ip || inode.is_none_or(|inode| inode == entrance.inode)
+                let inode = other
+                    .reachability
+                    .namespace
+                    .map(|namespace| namespace.inode);
+                other.ip != *ip || inode.is_none_or(|inode| inode == namespace.inode)
             })
         };
         let mix = |hash: u32, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
         let first = id.bytes().fold(0, mix) % PLACEHOLDER_IP_COUNT;
         let placeholders = (first..2 * PLACEHOLDER_IP_COUNT - 1)
             .map(|number| Ipv4Addr::from(PLACEHOLDER_IP_START + number).into());
-        let own = (!way.is_ambiguous).then_some(way.ip);
+        let own = (!reachability.is_ambiguous).then_some(reachability.ip);
         own.into_iter()
             .chain(placeholders)
             .find(is_free)
-            .unwrap_or(way.ip)
+            .unwrap_or(reachability.ip)
     }
 
     /// Tests how a container can be reached, unless that is known and the container has not
@@ -311,8 +317,8 @@ impl DockerWatcher {
     async fn test_private_ports(
         &mut self,
         container: &Container,
-        previous: Option<PrivatePorts>,
-    ) -> PrivatePorts {
+        previous: Option<PrivatePortAccess>,
+    ) -> PrivatePortAccess {
         let mut addresses: Vec<_> = container.subnets().collect();
         // Try the ingress network last: a swarm task's address there drops even the task's own
         // connections.
@@ -330,7 +336,7 @@ impl DockerWatcher {
                 if previous.reachability.is_direct()
                     && previous.target.addresses == ips
                     && previous.observed == observed
-                    && !previous.is_ownership_stale() =>
+                    && !previous.is_address_ownership_stale() =>
             {
                 return previous.clone();
             }
@@ -373,25 +379,29 @@ impl DockerWatcher {
         if target.addresses.is_empty() && self.has_user_mode_network(&inspected).await {
             target.addresses.push(Ipv4Addr::LOCALHOST.into());
         }
-        let way = match previous {
+        let reachability = match previous {
             Some(previous)
-                if previous.target == target && !has_lost_address(previous.residence) =>
+                if previous.target == target && !has_lost_address(previous.address_ownership) =>
             {
                 previous.reachability
             }
             previous => {
                 let current = previous.map(|previous| previous.reachability.ip);
                 target
-                    .test_reachability(current, &bridge_addresses(), FIRST_TEST_TIMEOUT)
+                    .test_reachability(
+                        current,
+                        &bridge_addresses(),
+                        FIRST_REACHABILITY_TEST_TIMEOUT,
+                    )
                     .await
             }
         };
-        PrivatePorts {
-            ip: way.ip,
-            residence: self
-                .find_address_ownership(&container.id, inspected.process, &way)
+        PrivatePortAccess {
+            ip: reachability.ip,
+            address_ownership: self
+                .find_address_ownership(&container.id, inspected.process, &reachability)
                 .await,
-            reachability: way,
+            reachability,
             inspected,
             observed,
             target,
@@ -409,7 +419,7 @@ impl DockerWatcher {
         })
     }
 
-    /// Whether a container, or its Podman pod, uses user-mode networking ([`USER_NETWORK_MODES`]).
+    /// Whether a container, or its Podman pod, uses user-mode networking ([`USER_MODE_NETWORK_NAMES`]).
     async fn has_user_mode_network(&self, inspected: &ContainerDetails) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {
@@ -418,7 +428,9 @@ impl DockerWatcher {
             }
             None => inspected.network_mode.clone(),
         };
-        USER_NETWORK_MODES.iter().any(|name| mode.starts_with(name))
+        USER_MODE_NETWORK_NAMES
+            .iter()
+            .any(|name| mode.starts_with(name))
     }
 
     /// Starts a round of reachability tests, or handles a result by refreshing the container if its
@@ -427,12 +439,12 @@ impl DockerWatcher {
         let ReachabilityStep::Tested(tested) = step else {
             return self.start_test_round();
         };
-        let (target, way) = *tested;
+        let (target, reachability) = *tested;
         let id = short_id(&target.id);
         if let Some(private) = &mut self.tracked.entry(id).private
-            && private.reachability.open_ports != way.open_ports
+            && private.reachability.open_ports != reachability.open_ports
         {
-            private.reachability.open_ports = way.open_ports;
+            private.reachability.open_ports = reachability.open_ports;
             // The number of open ports changed. A port that closed may have been replaced by
             // another, so reread the container's sockets.
             self.invalidate_sockets(id);
@@ -444,9 +456,9 @@ impl DockerWatcher {
         if is_serving
             && let Some(private) = &mut self.tracked.entry(id).private
             && private.target == target
-            && (private.reachability != way || private.is_ownership_stale())
+            && (private.reachability != reachability || private.is_address_ownership_stale())
         {
-            private.reachability = way;
+            private.reachability = reachability;
             // Refresh after a delay, so that the exit event arrives first if the container has
             // exited.
             self.rechecks.schedule(&target.id, Instant::now());
@@ -459,21 +471,23 @@ impl DockerWatcher {
             .map(|(_, private)| (private.target.clone(), private.reachability.ip));
         let targets: Vec<_> = targets.collect();
         self.reachability_tests.next_round =
-            (!targets.is_empty()).then(|| Instant::now() + TEST_INTERVAL);
+            (!targets.is_empty()).then(|| Instant::now() + REACHABILITY_TEST_INTERVAL);
         let bridges = Arc::new(bridge_addresses());
         for (target, current) in targets {
             let bridges = Arc::clone(&bridges);
             self.reachability_tests.running.spawn(async move {
-                let way = target
-                    .test_reachability(Some(current), &bridges, TEST_TIMEOUT)
+                let reachability = target
+                    .test_reachability(Some(current), &bridges, REACHABILITY_TEST_TIMEOUT)
                     .await;
-                (target, way)
+                (target, reachability)
             });
         }
     }
 
     /// The announced containers with private ports, by short ID.
-    pub(super) fn announced_private_ports(&self) -> impl Iterator<Item = (&str, &PrivatePorts)> {
+    pub(super) fn announced_private_ports(
+        &self,
+    ) -> impl Iterator<Item = (&str, &PrivatePortAccess)> {
         let announced = self
             .tracked
             .iter()
@@ -509,7 +523,7 @@ impl DockerWatcher {
         let driver = described.driver.as_str();
         let is_isolated =
             ISOLATED_DRIVERS.contains(&driver) && !is_routed_via_interface_kind(driver, address);
-        let remark = Diagnostic::new(format!(
+        let diagnostic = Diagnostic::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \
              HEALTHCHECK; for this host to use it, add a {driver} interface with a route to {address}"
@@ -523,10 +537,10 @@ impl DockerWatcher {
                 .iter()
                 .any(is_kind) =>
             {
-                remark
+                diagnostic
             }
-            Some(_) => remark.set_label(labels::CHECK_KIND_LABEL, labels::DOCKER_CHECK_KIND),
-            None => remark.set_label(labels::CHECK_KIND_LABEL, ALWAYS_PASSING_CHECK_KIND),
+            Some(_) => diagnostic.set_label(labels::CHECK_KIND_LABEL, labels::DOCKER_CHECK_KIND),
+            None => diagnostic.set_label(labels::CHECK_KIND_LABEL, ALWAYS_PASSING_CHECK_KIND),
         })
     }
 }
@@ -542,7 +556,7 @@ fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Dia
         let mut listed = container
             .ports()
             .iter()
-            .filter(|listed| listed.private() == port);
+            .filter(|listed| listed.container_port() == port);
         // On a routed bridge, a port given to `-p` is listed with a host address but no host port.
         // So a port without any address still needs `-p`.
         if listed.clone().all(|listed| listed.ip().is_empty()) {
@@ -560,7 +574,7 @@ fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Dia
 
 /// Whether packets to the address leave through an interface of this kind.
 fn is_routed_via_interface_kind(kind: &str, address: IpAddr) -> bool {
-    let source = source_towards(address);
+    let source = source_address_for(address);
     let all = interfaces();
     let mut through = all.iter().filter(|interface| interface.kind == kind);
     through.any(|interface| interface.addresses.iter().any(|ip| Some(*ip) == source))

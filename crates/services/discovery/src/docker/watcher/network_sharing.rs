@@ -19,7 +19,7 @@ use super::{
 use crate::Instance;
 
 /// Why a container that shares another container's network is not announced.
-enum NetworkFault {
+enum SharedNetworkFault {
     /// The container that owns the network, named here, has received a stop signal or has just
     /// exited. This is not reported as a problem yet.
     Ending(String),
@@ -35,7 +35,9 @@ impl DockerWatcher {
         container: &'a Container,
         listed: &'a [Container],
     ) -> ControlFlow<Option<Instance>, Option<&'a Container>> {
-        if labels::is_hidden(container) || container.network_owner().is_none() {
+        if labels::is_hidden_from_discovery(container)
+            || container.network_namespace_owner().is_none()
+        {
             self.tracked.entry(&container.id).network_owners.clear();
             return ControlFlow::Continue(None);
         }
@@ -56,7 +58,7 @@ impl DockerWatcher {
                 (owners.last().copied(), fault)
             }
             ContainerNetwork::Absent(owner) => {
-                match self.find_owner_fault(container, owner).await {
+                match self.diagnose_missing_network_owner(container, owner).await {
                     Some(fault) => (None, Some(fault)),
                     None => {
                         let previous = self.announced.get(short_id(&container.id)).cloned();
@@ -69,14 +71,16 @@ impl DockerWatcher {
             return ControlFlow::Continue(owner);
         };
         let (state, problems) = match fault {
-            NetworkFault::Ending(owner) => (
+            SharedNetworkFault::Ending(owner) => (
                 Some(format!("it uses the network of {owner}, which is stopping")),
                 Vec::new(),
             ),
-            NetworkFault::Lost(_) if labels::is_unlabelled(container, &self.config.naming) => {
+            SharedNetworkFault::Lost(_)
+                if labels::is_unlabelled(container, &self.config.naming) =>
+            {
                 (None, Vec::new())
             }
-            NetworkFault::Lost(problem) => (None, vec![problem]),
+            SharedNetworkFault::Lost(problem) => (None, vec![problem]),
         };
         let (id, subject) = (short_id(&container.id), container.name_with_short_id());
         self.report.set_diagnostics(id, &subject, state, problems);
@@ -89,7 +93,7 @@ impl DockerWatcher {
         &self,
         container: &Container,
         owners: &[&Container],
-    ) -> Option<NetworkFault> {
+    ) -> Option<SharedNetworkFault> {
         let mut user = container;
         let mut user_since = self.running_since(&user.id).await;
         for owner in owners {
@@ -98,7 +102,7 @@ impl DockerWatcher {
                 event_override,
                 Some(EventOverride::Stopping | EventOverride::Killed | EventOverride::Ended)
             ) {
-                return Some(NetworkFault::Ending(owner.display_name().to_owned()));
+                return Some(SharedNetworkFault::Ending(owner.display_name().to_owned()));
             }
             let since = self.running_since(&owner.id).await;
             if user_since.is_some() && since > user_since {
@@ -107,8 +111,8 @@ impl DockerWatcher {
                     "it has no network: {owner}, which owns the network, was started after {user}"
                 );
                 let command = format!("docker restart {}", shell_quote(user));
-                return Some(NetworkFault::Lost(
-                    container_warning(container, &fault).run(command),
+                return Some(SharedNetworkFault::Lost(
+                    container_warning(container, &fault).with_command(command),
                 ));
             }
             (user, user_since) = (owner, since);
@@ -122,21 +126,27 @@ impl DockerWatcher {
 
     /// Explains why the owner of a container's network is not listed; `None` if it is running, or
     /// if the inspection fails.
-    async fn find_owner_fault(&self, container: &Container, owner: &str) -> Option<NetworkFault> {
+    async fn diagnose_missing_network_owner(
+        &self,
+        container: &Container,
+        owner: &str,
+    ) -> Option<SharedNetworkFault> {
         let (short, user) = (short_id(owner), shell_quote(container.display_name()));
         let lost = |fault| {
             let fault = format!("it has no network: container {short}, {fault}");
             container_warning(container, &fault)
         };
-        Some(NetworkFault::Lost(match self.client.inspect(owner).await {
-            Ok(inspected) if inspected.running_since.is_none() => {
-                lost("which owns the network, is not running")
-                    .run(format!("docker start {short} && docker restart {user}"))
-            }
-            Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
-                .fix("recreate it with the network of a running container"),
-            _ => return None,
-        }))
+        Some(SharedNetworkFault::Lost(
+            match self.client.inspect(owner).await {
+                Ok(inspected) if inspected.running_since.is_none() => {
+                    lost("which owns the network, is not running")
+                        .with_command(format!("docker start {short} && docker restart {user}"))
+                }
+                Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
+                    .fix("recreate it with the network of a running container"),
+                _ => return None,
+            },
+        ))
     }
 
     /// Whether other containers share the network of container `id`.

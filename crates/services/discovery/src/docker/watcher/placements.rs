@@ -23,7 +23,7 @@ const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the watcher has read the stored project placements since its last container listing.
 #[derive(Debug)]
-pub(super) enum PlacementsState {
+pub(super) enum PlacementsReadState {
     Due,
     Read,
     /// Reading failed. The previous placements are kept until the next listing.
@@ -33,7 +33,7 @@ pub(super) enum PlacementsState {
 impl DockerWatcher {
     /// Records the current state of a Compose container, even if it is not an instance, such as a
     /// stand-in.
-    pub(super) async fn note_compose_container(&mut self, container: &Container) {
+    pub(super) async fn record_compose_container(&mut self, container: &Container) {
         let state = self.tracked.event_override(&container.id, Instant::now());
         if compose::compose_project_name(container).is_none() || state == Some(EventOverride::Ended)
         {
@@ -41,14 +41,17 @@ impl DockerWatcher {
         }
         self.compose_projects.update(container);
         self.read_placements().await;
-        self.publish_projects();
+        self.publish_compose_projects();
     }
 
     /// If the container comes from `docker compose run --use-aliases`, returns it relabelled as an
     /// instance of its service. With plain Compose, the alias would give it the service's traffic.
     /// In a multi-host project that traffic goes through a stand-in, which only forwards to
     /// instances.
-    pub(super) async fn as_aliased_one_off(&mut self, container: &Container) -> Option<Container> {
+    pub(super) async fn relabel_aliased_one_off(
+        &mut self,
+        container: &Container,
+    ) -> Option<Container> {
         if !compose::is_one_off(container) || !project::has_named_ports(container) {
             return None;
         }
@@ -61,12 +64,12 @@ impl DockerWatcher {
             let aliases: Vec<_> = described.network_settings.aliases().cloned().collect();
             *known = Some(compose::has_service_alias(container, &aliases));
         }
-        (*known == Some(true)).then(|| compose::as_name_only_instance(container))
+        (*known == Some(true)).then(|| compose::relabel_one_off_as_instance(container))
     }
 
     /// Reads the placements if they are due and any Compose container is running.
     pub(super) async fn read_placements(&mut self) {
-        if !matches!(self.placements_state, PlacementsState::Due)
+        if !matches!(self.placements_state, PlacementsReadState::Due)
             || !self.compose_projects.has_containers()
         {
             return;
@@ -75,14 +78,14 @@ impl DockerWatcher {
         self.placements_state = match with_timeout(LIST_VOLUMES_TIMEOUT, request).await {
             Ok(volumes) => {
                 self.compose_projects.placements = StoredPlacement::latest_by_project(&volumes);
-                PlacementsState::Read
+                PlacementsReadState::Read
             }
-            Err(error) => PlacementsState::Failed(error.to_string()),
+            Err(error) => PlacementsReadState::Failed(error.to_string()),
         };
     }
 
     pub(super) fn placement_read_problem(&self) -> Option<Problem> {
-        let PlacementsState::Failed(cause) = &self.placements_state else {
+        let PlacementsReadState::Failed(cause) = &self.placements_state else {
             return None;
         };
         let what = "cannot read the placement saved by `sidecar compose`, so a container on the wrong host may go unnoticed";

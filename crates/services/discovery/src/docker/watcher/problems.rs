@@ -27,7 +27,7 @@ use crate::{Diagnostic, describe_exit};
 
 /// How long a container must run for its restart loop to count as over. This is Docker's maximum
 /// restart delay.
-const RESTART_LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
+const RESTART_LOOP_RECOVERY_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum number of errors listed in a container's problem, and the maximum length of each in
 /// characters.
 const LISTED_ERRORS_MAX: usize = 8;
@@ -57,7 +57,7 @@ impl DockerWatcher {
             );
         }
         let key = (container.name_with_short_id(), remedy.clone());
-        if let Some((known_key, advice)) = &self.tracked.entry(&container.id).advice
+        if let Some((known_key, advice)) = &self.tracked.entry(&container.id).cached_fix
             && *known_key == key
         {
             return advice.clone();
@@ -83,19 +83,20 @@ impl DockerWatcher {
                 String::new(),
             ),
         };
-        self.tracked.entry(&container.id).advice = Some((key, advice.clone()));
+        self.tracked.entry(&container.id).cached_fix = Some((key, advice.clone()));
         advice
     }
 
     /// Returns a diagnostic for environment variables that were meant as labels. Only containers
     /// that lack a name or a service port are inspected, and only once.
-    pub(super) async fn misplaced_variables(
+    pub(super) async fn diagnose_label_like_env_vars(
         &mut self,
         container: &Container,
     ) -> Option<Diagnostic> {
         let is_named = self.config.naming.service_name(container) != container.image();
-        let has_ports = container.has_port_labels() || project::qualified_name(container).is_some();
-        if (is_named && has_ports) || labels::is_hidden(container) {
+        let has_ports =
+            container.has_service_port_labels() || project::qualified_name(container).is_some();
+        if (is_named && has_ports) || labels::is_hidden_from_discovery(container) {
             return None;
         }
         let known = &mut self.tracked.entry(&container.id).variables;
@@ -106,7 +107,9 @@ impl DockerWatcher {
                 .await
                 .ok()?
                 .ok()?;
-            *known = Some(variables::select_label_like(&described.config.env));
+            *known = Some(variables::select_label_like_variables(
+                &described.config.env,
+            ));
         }
         variables::diagnose_misplaced_labels(container, known.as_ref()?, &self.config.naming)
     }
@@ -115,7 +118,7 @@ impl DockerWatcher {
     /// show that, because Docker decides later.
     pub(super) async fn detect_policy_restart(&mut self, id: &str) {
         let crash = self
-            .known_crash(short_id(id))
+            .announced_crashed_instance(short_id(id))
             .and_then(|instance| instance.crash.as_ref());
         let code = crash.map(|crash| crash.exit_code);
         let stopped = self.tracked.get(id).filter(|tracked| tracked.is_stopped);
@@ -128,7 +131,7 @@ impl DockerWatcher {
             && let Ok(listing) = self.client.list_running_by_id(id).await
             && let Some(container) = listing.containers.first()
         {
-            self.note_restart(container, code).await;
+            self.record_container_restart(container, code).await;
         }
     }
 
@@ -151,7 +154,7 @@ impl DockerWatcher {
         };
         // Also check for a recent exit, since the events for the container's first exit and restart
         // may not have been handled yet.
-        let lately = Timestamp::from(SystemTime::now()).minus(RESTART_LOOP_OVER_AFTER);
+        let lately = Timestamp::from(SystemTime::now()).minus(RESTART_LOOP_RECOVERY_UPTIME);
         container.ended_at.is_some_and(|at| {
             container.process.is_none()
                 || (container.is_restarted && Timestamp::from_unix_nanos(at.into()) > lately)
@@ -170,11 +173,11 @@ impl DockerWatcher {
     }
 
     /// Records that Docker is restarting a container that exited with this code.
-    pub(super) async fn note_restart(&mut self, container: &Container, code: i64) {
+    pub(super) async fn record_container_restart(&mut self, container: &Container, code: i64) {
         // Exit code 0 may be intentional: many workers exit after some time or some jobs, and rely
         // on their restart policy.
         let is_intended = code == 0
-            && !container.has_port_labels()
+            && !container.has_service_port_labels()
             && Box::pin(self.client.last_run(&container.id))
                 .await
                 .did_work_and_succeeded();
@@ -191,8 +194,9 @@ impl DockerWatcher {
         let exit = describe_exit(code, self.tracked.entry(id).is_out_of_memory);
         let problem = problem
             .because(format!("it {exit}"))
-            .run(logs_command(container));
-        self.tracked.entry(id).restart = Some((Instant::now() + RESTART_LOOP_OVER_AFTER, problem));
+            .with_command(logs_command(container));
+        self.tracked.entry(id).restart =
+            Some((Instant::now() + RESTART_LOOP_RECOVERY_UPTIME, problem));
         self.publish_exit_problems();
     }
 
@@ -212,7 +216,7 @@ impl DockerWatcher {
                     "start a new container; otherwise this problem \
                      clears an hour after the crash",
                 ),
-                None => problem.run(format!("docker start {}", shell_quote(name))),
+                None => problem.with_command(format!("docker start {}", shell_quote(name))),
             })
         });
         let restarts = self
@@ -227,7 +231,7 @@ impl DockerWatcher {
     /// Publishes the problems of Compose projects, such as a service with running containers in
     /// several projects. Also publishes this host's projects and its plain Compose services, which
     /// may duplicate a service of a multi-host project.
-    pub(super) fn publish_projects(&mut self) {
+    pub(super) fn publish_compose_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances
             .filter(|instance| {
@@ -241,7 +245,7 @@ impl DockerWatcher {
         let projects = self.compose_projects.local_projects();
         let instances = self.announced.values();
         let unshared = instances
-            .filter(|instance| instance.crash.is_none() && !instance.service.traits.is_in_project())
+            .filter(|instance| instance.crash.is_none() && !instance.service.tags.is_in_project())
             .filter_map(|instance| instance.compose_service.clone())
             .filter(|service| !projects.uncovered.contains_key(service))
             .collect();
@@ -261,9 +265,10 @@ pub(super) fn container_warning(container: &Container, fault: &str) -> Problem {
 }
 
 /// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
-pub(super) fn config_problem(container: &Container, remarks: &[Diagnostic]) -> Option<Problem> {
-    let truncated = |remark: &Diagnostic| remark.text.chars().take(ERROR_CHARS_MAX).collect();
-    let texts: Vec<String> = remarks
+pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) -> Option<Problem> {
+    let truncated =
+        |diagnostic: &Diagnostic| diagnostic.text.chars().take(ERROR_CHARS_MAX).collect();
+    let texts: Vec<String> = diagnostics
         .iter()
         .take(LISTED_ERRORS_MAX)
         .map(truncated)
@@ -272,7 +277,7 @@ pub(super) fn config_problem(container: &Container, remarks: &[Diagnostic]) -> O
     // repeats the container's whole configuration.
     let headline = container_warning(container, "its settings are invalid").what;
     (!texts.is_empty())
-        .then(|| container_warning(container, &texts.join("; ")).confidential(&headline))
+        .then(|| container_warning(container, &texts.join("; ")).with_redacted_headline(&headline))
 }
 
 /// Builds the problem for a port that Docker cannot publish on this host's address
@@ -288,7 +293,7 @@ pub(super) fn needs_tunnel_problem(
              is no tunnel"
         ))
         .fix("start all agents with the join line that this command prints")
-        .run("sidecar join-token")
+        .with_command("sidecar join-token")
 }
 
 /// The command that shows the log of a container.

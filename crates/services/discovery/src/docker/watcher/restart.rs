@@ -24,11 +24,11 @@ const STARTUP_PING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Tracks a restart of the Docker daemon during which the daemon may give its containers new ports.
 #[derive(Debug)]
-pub(super) enum DaemonRestart {
+pub(super) enum DaemonRestartState {
     /// The daemon has not exited.
     None,
     /// The daemon has exited, but its containers are still running.
-    Awaited,
+    Exited,
     /// A new daemon accepts connections but does not respond yet. Holds the withdrawn instances, by
     /// short ID.
     Starting(BTreeMap<String, Instance>),
@@ -37,7 +37,10 @@ pub(super) enum DaemonRestart {
 impl DockerWatcher {
     /// Records that the daemon has exited, if `error` shows that. If it exited while starting,
     /// announces the withdrawn instances again.
-    pub(super) async fn note_daemon_exit(&mut self, error: &EngineError) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_possible_daemon_exit(
+        &mut self,
+        error: &EngineError,
+    ) -> Result<(), SessionEnd> {
         // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
@@ -51,15 +54,15 @@ impl DockerWatcher {
         let stopping = self
             .announced
             .keys()
-            .filter(|id| self.is_stopping(id) && !self.is_stopping_observably(id));
+            .filter(|id| self.is_stopping(id) && !self.is_stopping_with_known_process(id));
         for id in stopping.cloned().collect::<Vec<_>>() {
-            self.withdraw(&id).await?;
+            self.withdraw_without_exit_event(&id).await?;
         }
         if !self.client.reassigns_ports_on_restart() {
             return Ok(());
         }
-        if let DaemonRestart::Starting(withdrawn) =
-            mem::replace(&mut self.restart, DaemonRestart::Awaited)
+        if let DaemonRestartState::Starting(withdrawn) =
+            mem::replace(&mut self.restart, DaemonRestartState::Exited)
         {
             self.announced = withdrawn;
             self.publish_derived_state();
@@ -72,12 +75,12 @@ impl DockerWatcher {
 
     /// Whether a container is stopping and its process is known, so that its exit can be detected
     /// without Docker. Such a container can stay announced until it exits.
-    fn is_stopping_observably(&self, id: &str) -> bool {
+    fn is_stopping_with_known_process(&self, id: &str) -> bool {
         self.is_stopping(id)
             && self.announced_private_ports().any(|(other, private)| {
                 other == id
                     && matches!(
-                        private.residence,
+                        private.address_ownership,
                         AddressOwnership::Known {
                             process: Some(_),
                             ..
@@ -87,7 +90,7 @@ impl DockerWatcher {
     }
 
     /// Withdraws a container for which no exit event arrived.
-    pub(super) async fn withdraw(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_without_exit_event(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).on_exit(Instant::now());
         self.delete_instance(id).await
     }
@@ -95,7 +98,7 @@ impl DockerWatcher {
     /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
     /// does not respond.
     pub(super) async fn withdraw_if_daemon_starting(&mut self) -> Result<(), SessionEnd> {
-        if !matches!(self.restart, DaemonRestart::Awaited) {
+        if !matches!(self.restart, DaemonRestartState::Exited) {
             return Ok(());
         }
         match self.client.ping(STARTUP_PING_TIMEOUT).await {
@@ -105,7 +108,7 @@ impl DockerWatcher {
                 if !self
                     .announced
                     .keys()
-                    .any(|id| self.is_stopping_observably(id)) => {}
+                    .any(|id| self.is_stopping_with_known_process(id)) => {}
             result => return Ok(result?),
         }
         let withdrawn = mem::take(&mut self.announced);
@@ -117,13 +120,13 @@ impl DockerWatcher {
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }
-        self.restart = DaemonRestart::Starting(withdrawn);
+        self.restart = DaemonRestartState::Starting(withdrawn);
         Ok(())
     }
 
     /// Whether to retry without backoff: either the attempt already waited for a timeout, or the
     /// local socket has no daemon and a new one must be noticed at once.
-    pub(super) fn skips_backoff(&self, error: &EngineError) -> bool {
+    pub(super) fn should_retry_without_backoff(&self, error: &EngineError) -> bool {
         let is_absent = match error {
             EngineError::Timeout(_) => return true,
             EngineError::Connect(_) => true,

@@ -20,16 +20,17 @@ use crate::Instance;
 
 /// Maximum time for which a batch of polls may delay event handling. The remaining containers stay
 /// due.
-const POLL_BATCH_BUDGET: Duration = Duration::from_millis(20);
+const POLL_BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
 /// Maximum number of services that one problem message names.
-const NAMED_SERVICES_MAX: usize = 4;
+const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 impl DockerWatcher {
     /// Polls a container before it is first announced, so that a restarted agent does not withdraw
     /// any port.
     pub(super) async fn start_socket_observer(&mut self, container: &Container) {
         let id = &container.id;
-        let is_wanted = project::has_named_ports(container) && !labels::is_hidden(container);
+        let is_wanted =
+            project::has_named_ports(container) && !labels::is_hidden_from_discovery(container);
         if !is_wanted || self.tracked.entry(id).observation.is_some() {
             return;
         }
@@ -69,7 +70,7 @@ impl DockerWatcher {
         });
         if !observation.has_listened
             && instance.check.kind.is_none()
-            && self.compose_projects.is_portless(container)
+            && self.compose_projects.is_deployed_without_ports(container)
         {
             instance.container_ports.clear();
         }
@@ -116,7 +117,7 @@ impl DockerWatcher {
             if before.ports() != known.ports() || before.listeners != known.listeners {
                 self.refresh_container(&before.id).await?;
             } else if before.visibility != known.visibility {
-                self.publish_projects();
+                self.publish_compose_projects();
             }
         }
         self.schedule_poll();
@@ -135,7 +136,7 @@ impl DockerWatcher {
         if services.is_empty() {
             return None;
         }
-        let remedy = match sys::process::container::own_id() {
+        let remedy = match sys::process::container::own_container_id() {
             Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
             None => "run the agent where /proc shows the containers' processes and their cgroups"
                 .to_owned(),
@@ -146,7 +147,7 @@ impl DockerWatcher {
         )
         .because(format!(
             "the agent does not see the processes of {}",
-            format_list_up_to(&services, NAMED_SERVICES_MAX)
+            format_list_up_to(&services, SERVICES_IN_MESSAGE_MAX)
         ))
         .fix(format!("{remedy}, or list all other ports under `expose:`"));
         Some(problem)
@@ -160,7 +161,7 @@ impl DockerWatcher {
     }
 }
 
-/// Polls the containers on a blocking thread until [`POLL_BATCH_BUDGET`] is used up, and at least
+/// Polls the containers on a blocking thread until [`POLL_BATCH_TIME_LIMIT`] is used up, and at least
 /// the first one.
 async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
     let now = Instant::now();
@@ -168,7 +169,7 @@ async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver
         let start = std::time::Instant::now();
         for observation in &mut observations {
             observation.poll(now);
-            if start.elapsed() > POLL_BATCH_BUDGET {
+            if start.elapsed() > POLL_BATCH_TIME_LIMIT {
                 break;
             }
         }

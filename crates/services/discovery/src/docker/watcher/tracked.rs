@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::{
     super::{labels::variables::Variables, observation::SocketObserver},
-    isolation::PrivatePorts,
+    isolation::PrivatePortAccess,
 };
 use crate::EngineHealth;
 
@@ -52,7 +52,7 @@ pub(super) struct TrackedContainer {
     pub(super) restart: Option<(Instant, Problem)>,
     /// The suggested fix for the container's configuration, as text and as a command. Cached
     /// because building it requires an inspection.
-    pub(super) advice: Option<CachedAdvice>,
+    pub(super) cached_fix: Option<CachedFixSuggestion>,
     /// The environment variables that resemble labels; `None` until inspected.
     pub(super) variables: Option<Variables>,
     /// For a one-off container, whether it has its service's name as a network alias; `None` until
@@ -63,14 +63,14 @@ pub(super) struct TrackedContainer {
     /// Time of the container's first network event since the last listing or its last exit.
     pub(super) connected_at: Option<SystemTime>,
     /// How the private ports of the current run are reached.
-    pub(super) private: Option<PrivatePorts>,
+    pub(super) private: Option<PrivatePortAccess>,
     /// The listening sockets of the current run, if the container is part of a project.
     pub(super) observation: Option<SocketObserver>,
 }
 
 /// A cached fix suggestion, as `((subject, correction), (remedy, command))`. The first pair is the
 /// cache key, and the second is the value.
-pub(super) type CachedAdvice = ((String, String), (String, String));
+pub(super) type CachedFixSuggestion = ((String, String), (String, String));
 
 /// A container state that an event reported. It overrides Docker's listings, which may lag behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl TrackedContainers {
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.0
             .values()
-            .filter_map(TrackedContainer::override_end)
+            .filter_map(TrackedContainer::override_expires_at)
             .min()
     }
 
@@ -270,7 +270,7 @@ impl TrackedContainer {
     }
 
     /// When the container's [`EventOverride`] expires.
-    pub(super) fn override_end(&self) -> Option<Instant> {
+    pub(super) fn override_expires_at(&self) -> Option<Instant> {
         self.event_override.map(|(_, until)| until)
     }
 
@@ -293,17 +293,17 @@ mod tests {
         let now = Instant::now();
         let mut tracked = TrackedContainer::default();
         tracked.on_exit(now);
-        assert_eq!(tracked.override_end(), Some(now + LISTING_LAG_MAX));
+        assert_eq!(tracked.override_expires_at(), Some(now + LISTING_LAG_MAX));
         assert_eq!(tracked.apply_listing(RUNNING, now), None);
         assert_eq!(tracked.event_override(now), Some(EventOverride::Ended));
         let later = now + LISTING_LAG_MAX;
         assert_eq!(tracked.event_override(later), None);
         let contradiction = tracked.apply_listing(RUNNING, later);
         assert_eq!(contradiction, Some(ListingContradiction::StillListed));
-        assert_eq!(tracked.override_end(), None);
+        assert_eq!(tracked.override_expires_at(), None);
         tracked.on_exit(later);
         assert_eq!(tracked.apply_listing(ListedState::Stopped, later), None);
-        assert_eq!(tracked.override_end(), None);
+        assert_eq!(tracked.override_expires_at(), None);
         tracked.on_exit(later);
         tracked.on_start();
         assert_eq!(tracked.event_override(later), None);
@@ -369,7 +369,7 @@ mod tests {
             containers.apply_listing(&listing, now);
             for (id, tracked) in containers.iter() {
                 prop_assert!(listing.contains_key(id));
-                prop_assert!(listing[id] == RUNNING || tracked.override_end().is_none());
+                prop_assert!(listing[id] == RUNNING || tracked.override_expires_at().is_none());
             }
         }
     }

@@ -85,7 +85,7 @@ fn pod_is_announced_at_its_node_ports() {
     };
     assert_eq!(service.ports.as_deref(), Some(&[port][..]));
     assert_eq!(instance.engine_health.as_ref().unwrap().healthy, Some(true));
-    assert!(update.remarks.is_empty() && update.is_complete);
+    assert!(update.diagnostics.is_empty() && update.is_complete);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn announces_only_eligible_pods() {
     let (_, update) = store(Some("node-a"), pods());
     assert_eq!(ids(&update), ["plain", "shown", "sick"]);
     let remarked: Vec<&str> = update
-        .remarks
+        .diagnostics
         .iter()
         .map(|entry| entry.0.as_str())
         .collect();
@@ -159,7 +159,7 @@ fn uses_only_services_of_the_pod_namespace() {
     store.apply_service(ObjectEvent::Delete(service("shop", "web", json!([]))));
     let update = store.apply_service(ObjectEvent::Delete(service("shop", "web-2", json!([]))));
     assert_eq!(announced(&update)[0].service.ports, None);
-    let remark = &update.remarks[0].1[0];
+    let remark = &update.diagnostics[0].1[0];
     assert!(remark.contains("ServiceName=web"), "{remark}");
 }
 
@@ -189,11 +189,11 @@ fn sends_only_relevant_changes() {
     });
     let update = store.apply_pod(ObjectEvent::Apply(leaving.clone()));
     assert_eq!(update.events, [SourceEvent::Delete { id: "b".to_owned() }]);
-    assert_eq!(update.remarks[0].1.len(), 1);
+    assert_eq!(update.diagnostics[0].1.len(), 1);
     // Deleting a pod removes its diagnostic, even if the pod was no longer announced.
     let update = store.apply_pod(ObjectEvent::Delete(leaving));
     assert!(update.events.is_empty());
-    assert_eq!(update.remarks, [("shop/b".to_owned(), Vec::new())]);
+    assert_eq!(update.diagnostics, [("shop/b".to_owned(), Vec::new())]);
 
     // A listing without any difference sends no events, one with a difference is complete.
     store.apply_pod(ObjectEvent::Init);
@@ -229,7 +229,7 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
     store.apply_node(ObjectEvent::InitDone);
     store.apply_pod(ObjectEvent::InitApply(object(pod)));
     let update = store.apply_pod(ObjectEvent::InitDone);
-    let remarks = update.remarks.iter().flat_map(|entry| entry.1.clone());
+    let remarks = update.diagnostics.iter().flat_map(|entry| entry.1.clone());
     (announced(&update)[0].service.clone(), remarks.collect())
 }
 
@@ -313,8 +313,8 @@ fn image_is_that_of_the_main_container() {
 fn unknown_node_name_has_a_remark() {
     let (_, update) = store(Some("node-x"), vec![pod("a", |_| {})]);
     assert!(announced(&update).is_empty());
-    assert_eq!(update.remarks[0].0, "node node-x");
-    let remark = &update.remarks[0].1[0];
+    assert_eq!(update.diagnostics[0].0, "node node-x");
+    let remark = &update.diagnostics[0].1[0];
     assert!(remark.contains("SIDECAR_NODE_NAME"), "{remark}");
 }
 
@@ -325,7 +325,7 @@ fn annotations_set_the_balancing() {
             json!({ "Sticky": "header:X-User", "Backup": "true", "OnUnhealthy": "close" });
     });
     let (_, update) = store(None, vec![annotated]);
-    let traits = &announced(&update)[0].service.traits;
+    let traits = &announced(&update)[0].service.tags;
     assert_eq!(traits.sticky().unwrap().to_string(), "header:x-user");
-    assert!(traits.is_backup() && traits.closes_connections());
+    assert!(traits.is_backup() && traits.closes_connections_on_failure());
 }

@@ -79,7 +79,11 @@ fn claim_is_due_once_when_its_wait_ends() {
     for (second, is_due) in [(59, false), (60, true), (61, false)] {
         let now = agent.at(second).now();
         let expected = Vec::from_iter(is_due.then(|| claim(&web())));
-        assert_eq!(agent.local_claims.take_due(now), expected, "at {second} s");
+        assert_eq!(
+            agent.local_claims.take_claims_with_expired_wait(now),
+            expected,
+            "at {second} s"
+        );
     }
 }
 

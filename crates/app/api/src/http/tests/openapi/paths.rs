@@ -48,14 +48,14 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "timeout", "Time after which the drain ends, as a Go duration such as 10m.")
             .shared_parameter("Wait")
             .text("query", "idle", "Then wait at most this long for the end of its connections, up to 5m.")
-            .json(202, "The instance is draining", types.subschema_for::<Commanded>())
+            .json(202, "The instance is draining", types.subschema_for::<DrainResponse>())
             .or(&["BadQuery", "Forbidden", "NotOfThisHost", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/instances/{id}/undrain", "undrain", &["commands"])
             .summary("Put a drained instance of this host back into rotation")
             .secured()
             .shared_parameter("InstanceId")
             .shared_parameter("Wait")
-            .json(202, "The instance has the status of its health check", types.subschema_for::<Commanded>())
+            .json(202, "The instance has the status of its health check", types.subschema_for::<DrainResponse>())
             .or(&["BadQuery", "Forbidden", "NotOfThisHost", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/host/drain", "drainHost", &["commands"])
             .summary("Drain all present and later instances of this host, and wait for confirmations and open connections")
@@ -63,14 +63,14 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "timeout", "Time after which the drain ends, as a Go duration such as 10m.")
             .text("query", "wait", "Longest wait, as a Go duration; 30s by default, up to 5m.")
             .parameter("query", "force", "true to drain the last healthy instances of a service, too.", json!({"type": "boolean"}))
-            .json(202, "The host is drained", types.subschema_for::<HostCommanded>())
+            .json(202, "The host is drained", types.subschema_for::<HostDrainResponse>())
             .json(409, "A service has no healthy instance on another host; the host is not drained", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/host/undrain", "undrainHost", &["commands"])
             .summary("End the drain of this host, and wait for checks and confirmations")
             .secured()
             .text("query", "wait", "Longest wait, as a Go duration; 30s by default, up to 5m.")
-            .json(202, "The host is not drained", types.subschema_for::<HostCommanded>())
+            .json(202, "The host is not drained", types.subschema_for::<HostDrainResponse>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         key_change(types, "POST /api/v2/gossip-keys/rotate", "rotateKeys", "Distribute a new gossip key to all hosts, and encrypt with it"),
         key_change(types, "POST /api/v2/gossip-keys/finish", "finishKeyChange", "Retire old gossip keys on all hosts, and reject gossip in plain text"),
@@ -83,7 +83,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Make all agents treat a dead host like one that has left")
             .secured()
             .text("path", "host", "Name of the host.")
-            .json(200, "The host is forgotten", types.subschema_for::<ForgottenHost>())
+            .json(200, "The host is forgotten", types.subschema_for::<ForgetHostResponse>())
             .json(404, "No former member has this name", named("Error"))
             .json(409, "The host is a member", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
@@ -104,14 +104,14 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .secured()
             .text("path", "name", "The name that the project has in Compose.")
             .text("query", "commit", "Their Git commit, followed by `-dirty` if the checkout has changes.")
-            .json(200, "The deploy is noted", types.subschema_for::<DeployNoted>())
+            .json(200, "The deploy is noted", types.subschema_for::<RecordDeployResult>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/deploys/{name}/events", "noteDeployEvent", &["commands"])
             .summary("Record what this host should run of a project, and how far its deploy has come; for `sidecar deploy`")
             .secured()
             .text("path", "name", "The name that the project has in Compose.")
             .with("requestBody", json!({ "required": true, "content": { "application/json": { "schema": types.subschema_for::<DeployEvent>() } } }))
-            .json(200, "The event is recorded", types.subschema_for::<DeployNoted>())
+            .json(200, "The event is recorded", types.subschema_for::<RecordDeployResult>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/deploys/{name}/status", "deployStatus", &["documents"])
             .summary("This host's services of a project, compared with its last deploy")
@@ -145,27 +145,27 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Take or renew this host's turn to replace a service; for `sidecar deploy`")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The outcome of one attempt", types.subschema_for::<Turn>())
+            .json(200, "The outcome of one attempt", types.subschema_for::<DeployLockResponse>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/turns/{service}/end", "endTurn", &["commands"])
             .summary("End that turn")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The turn ends", types.subschema_for::<Turn>())
+            .json(200, "The turn ends", types.subschema_for::<DeployLockResponse>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/holds/{service}/take", "takeHold", &["commands"])
             .summary("For 5 s, announce this host's instances of a service as draining while others serve; for `sidecar deploy`")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
             .text("query", "except", "IDs of the instances that are not held, with commas between them.")
-            .json(200, "The hold is in force", types.subschema_for::<Hold>())
+            .json(200, "The hold is in force", types.subschema_for::<TrafficHoldState>())
             .json(409, "This host has too many holds", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/holds/{service}/end", "endHold", &["commands"])
             .summary("End that hold")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The hold has ended", types.subschema_for::<Hold>())
+            .json(200, "The hold has ended", types.subschema_for::<TrafficHoldState>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
@@ -175,7 +175,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Take the join line in a file of the state directory; for `sidecar join` and `invite`")
             .secured()
             .text("query", "proof", "Name of that file.")
-            .json(200, "The host is a member, or starts anew as one", types.subschema_for::<Joined>())
+            .json(200, "The host is a member, or starts anew as one", types.subschema_for::<JoinResponse>())
             .json(409, "Nothing has changed", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
         Operation::new("POST /api/v2/invitations", "invite", &["commands"])
@@ -199,7 +199,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .secured()
             .text("path", "host", "Name or fingerprint of the host, or of a guest.")
             .text("query", "proof", "Name of a file that the client has created in the state directory.")
-            .json(200, "The host is expelled", types.subschema_for::<Expelled>())
+            .json(200, "The host is expelled", types.subschema_for::<ExpelResponse>())
             .json(404, "The host is unknown, or the agent has no join line", named("Error"))
             .json(409, "A member could not follow; nothing has changed", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
@@ -210,7 +210,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/local", "local", &["documents"])
             .summary("State of this host: sources, checks, webhooks, data plane")
             .text("query", "probe", "`true` asks the data plane first, for up to 3 s, so that a proxy that hangs is among the problems.")
-            .json(200, "The state", types.subschema_for::<Local>()),
+            .json(200, "The state", types.subschema_for::<LocalStatusResponse>()),
         Operation::new("GET /api/v2/access", "access", &["documents"])
             .summary("Whether the agent accepts commands from this client")
             .json(200, "The permissions", types.subschema_for::<Permissions>()),
@@ -222,13 +222,13 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/names/{name}", "named", &["documents"])
             .summary("The service and the container of this host that have a name")
             .text("path", "name", "Name of a service or a container.")
-            .json(200, "The meanings, also of an unknown name", types.subschema_for::<Named>()),
+            .json(200, "The meanings, also of an unknown name", types.subschema_for::<NameLookupResponse>()),
         Operation::new("GET /api/v2/settings", "settings", &["documents"])
             .summary("The settings of this agent, without secrets")
             .json(200, "The settings", types.subschema_for::<Settings>()),
         Operation::new("GET /api/v2/proxy", "proxy", &["documents"])
             .summary("Ports and endpoints of the built-in proxy")
-            .json(200, "State of the proxy", types.subschema_for::<Proxy>()),
+            .json(200, "State of the proxy", types.subschema_for::<BuiltinProxyStats>()),
         Operation::new("GET /api/v2/changes", "changes", &["news"])
             .summary("Latest changes, oldest first; the agent keeps the last 4,096")
             .parameter("query", "since", "Return only the changes after the one with this id. If the agent no longer has all of them, it returns all that it has.", named("ChangeId"))
@@ -262,7 +262,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .parameter("query", "count", "Number of healthy instances; 1 by default.", json!({"type": "integer", "minimum": 1, "maximum": 256}))
             .parameter("query", "gone", "true to wait until no host routes to any of the instances.", json!({"type": "boolean"}))
             .text("query", "timeout", "Longest wait, as a Go duration; 60s by default, up to 1h.")
-            .json(200, "The outcome", types.subschema_for::<Waited>())
+            .json(200, "The outcome", types.subschema_for::<WaitResponse>())
             .or(&["BadQuery"]),
         Operation::new("GET /debug/pprof/profile", "profile", &["operation"])
             .summary("Processor time profile of the agent and its proxy")
@@ -280,8 +280,8 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(200, "The agent is alive", named("Health")),
         Operation::new("GET /ready", "ready", &["operation"])
             .summary("Readiness of the agent")
-            .json(200, "The agent is ready", types.subschema_for::<Ready>())
-            .json(503, "The agent is not ready", types.subschema_for::<Ready>()),
+            .json(200, "The agent is ready", types.subschema_for::<ReadyResponse>())
+            .json(503, "The agent is not ready", types.subschema_for::<ReadyResponse>()),
         Operation::new("GET /", "home", &["operation"])
             .summary("Redirect to the web page")
             .empty(301, "Redirect to /ui/"),
@@ -363,7 +363,7 @@ fn key_change(
         .secured()
         .text("query", "proof", "Proof that the client may write to the agent's state directory, made by `sidecar join-token`.")
         .text("query", "without", "Names of hosts that may lose contact, separated by commas.")
-        .json(200, "The outcome", types.subschema_for::<ChangeReport>())
+        .json(200, "The outcome", types.subschema_for::<KeyChangeResponse>())
         .json(404, "The agent was not started with a join token", named("Error"))
         .json(409, "The change is not possible now, as another one has not been finished, there is none, or `without` names an unknown host", named("Error"))
         .or(&["BadQuery", "Forbidden", "Misdirected"])

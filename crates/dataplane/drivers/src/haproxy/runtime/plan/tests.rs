@@ -141,7 +141,7 @@ proptest! {
     #[test]
     fn port_never_leads_to_another_service(before in desired_backends(), wanted in desired_backends()) {
         let pools = Pool::all(3, 3);
-        let mut observed = expected_state(&ObservedState::default(), &before, pools);
+        let mut observed = state_after_plan(&ObservedState::default(), &before, pools);
         let mut commands = std::collections::VecDeque::from(plan_commands(&observed, &wanted).changes);
         while let Some(command) = commands.pop_front() {
             observed.apply(&command);
@@ -161,7 +161,7 @@ proptest! {
 
     #[test]
     fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
-        let observed = expected_state(&ObservedState::default(), &before, Pool::all(6, 6));
+        let observed = state_after_plan(&ObservedState::default(), &before, Pool::all(6, 6));
         let plan = plan_commands(&observed, &wanted);
         let commands: String = plan.changes.iter().chain(&plan.cleanup).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
@@ -181,7 +181,7 @@ proptest! {
     fn server_name_is_always_one_word(hostname in any::<String>(), id in any::<String>()) {
         let endpoint = Endpoint { hostname, id, address: ([10, 0, 0, 1], 80).into(), weight: 7, tunnel: None, residence: None };
         let name = desired_server(&endpoint).name;
-        prop_assert!(name.len() <= NAME_BYTES_MAX);
+        prop_assert!(name.len() <= SERVER_NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
         let pool = Pool { kind: PoolKind::Http, number: 7 };
         let line = RuntimeCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
@@ -210,14 +210,14 @@ fn shared_address_is_one_server_with_the_largest_weight() {
 #[test]
 fn unchanged_state_needs_no_command() {
     let wanted = backends(&[(80, PoolKind::Http, &[0, 5]), (90, PoolKind::Tcp, &[0, 5])]);
-    let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(2, 2));
+    let observed = state_after_plan(&ObservedState::default(), &wanted, Pool::all(2, 2));
     assert_eq!(plan_commands(&observed, &wanted), CommandPlan::default());
 }
 
 #[test]
 fn ports_without_a_free_pool_are_reported() {
     let wanted = backends(&[80, 81, 82].map(|port| (port, PoolKind::Tcp, &[0][..])));
-    let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(5, 2));
+    let observed = state_after_plan(&ObservedState::default(), &wanted, Pool::all(5, 2));
     assert_eq!(observed.ports.keys().copied().collect::<Vec<_>>(), [80, 81]);
     let plan = plan_commands(&observed, &wanted);
     assert_eq!(plan.changes, []);
@@ -228,7 +228,7 @@ fn ports_without_a_free_pool_are_reported() {
 fn returning_endpoint_is_enabled_while_it_drains() {
     let both = backends(&[(80, PoolKind::Tcp, &[0, 1])]);
     let one = backends(&[(80, PoolKind::Tcp, &[0])]);
-    let mut observed = expected_state(&ObservedState::default(), &both, Pool::all(0, 1));
+    let mut observed = state_after_plan(&ObservedState::default(), &both, Pool::all(0, 1));
     let leaving = plan_commands(&observed, &one);
     let pool: Pool = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();

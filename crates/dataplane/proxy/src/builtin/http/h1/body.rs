@@ -42,7 +42,7 @@ impl BodyRelay {
             Framing::Empty => RemainingBody::Nothing,
             Framing::Length(length) => RemainingBody::Length(length),
             Framing::Chunked => RemainingBody::Chunks(ChunkedDecoder::new(sender)),
-            Framing::UntilEnd => RemainingBody::UntilEnd,
+            Framing::UntilEof => RemainingBody::UntilEnd,
         };
         Self {
             left,

@@ -41,14 +41,14 @@ use crate::builtin::{
         header_fields::{HeaderKind, authenticates_connection},
     },
     tcp::copy::CopyError,
-    upstream::h1_pool::KeepAlive,
+    upstream::h1_pool::KeepAliveTimeout,
 };
 
 /// Response head, with the framing of its body.
 pub(in super::super) struct BridgedResponseHead {
     parts: response::Parts,
     framing: Framing,
-    keep_alive: Option<KeepAlive>,
+    keep_alive: Option<KeepAliveTimeout>,
 }
 
 /// Sends a request on an HTTP/1.1 connection, and relays the response.
@@ -69,11 +69,11 @@ pub(in super::super) async fn forward_over_http1(
         .then(|| link.reserve_for_auth(attempt.upstream()));
     let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
-    let form = write_request(&request.head, !progress.has_body, &mut out);
+    let encoding = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
         let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
         let sending = pin!(async {
-            progress.record_end(send_body(&mut request.body, form, &to, &progress).await)
+            progress.record_end(send_body(&mut request.body, encoding, &to, &progress).await)
         });
         let mut upload = Upload::new(sending, &progress);
         let waiting = exchange.await_response_head(
@@ -105,7 +105,7 @@ pub(in super::super) async fn forward_over_http1(
 
 /// Parses a response head. An informational (1xx) response is sent on to the client, and its parsed
 /// value is `None`.
-pub(in super::super) fn read_head(
+pub(in super::super) fn parse_head_or_relay_interim(
     bytes: &[u8],
     client: &mut H2Client<'_>,
 ) -> ParseResult<Option<BridgedResponseHead>> {
@@ -144,7 +144,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
         }
     }
     let is_measured = head.headers.contains_key(header::CONTENT_LENGTH);
-    let form = if is_empty || is_measured {
+    let encoding = if is_empty || is_measured {
         BodyEncoding::Plain
     } else {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
@@ -155,7 +155,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
         out.extend_from_slice(b"content-length: 0\r\n");
     }
     out.extend_from_slice(b"\r\n");
-    form
+    encoding
 }
 
 /// Sends the body of a request.
@@ -164,7 +164,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
 /// When reading from the client or writing to the endpoint fails.
 async fn send_body(
     body: &mut H2Body,
-    form: BodyEncoding,
+    encoding: BodyEncoding,
     to: &Writer<'_>,
     progress: &UploadProgress,
 ) -> Result<(), CopyError> {
@@ -175,12 +175,12 @@ async fn send_body(
         let mut trailers = HeaderMap::new();
         match part.map_err(CopyError::From)? {
             BodyPart::Data { bytes, is_last } => {
-                form.write_data(&mut out, &bytes);
+                encoding.write_data(&mut out, &bytes);
                 is_over = is_last;
             }
             BodyPart::Trailers(fields) => (trailers, is_over) = (fields, true),
         }
-        if is_over && form != BodyEncoding::Plain {
+        if is_over && encoding != BodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n");
             for (name, value) in &trailers {
                 write_field(&mut out, name.as_str(), value.as_bytes());

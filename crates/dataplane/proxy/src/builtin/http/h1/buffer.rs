@@ -56,11 +56,11 @@ impl ReadBuffer {
     /// and its parsed form. The first `known` bytes were examined by an earlier call.
     pub(super) fn parse_head<T>(
         &mut self,
-        known: &mut usize,
+        searched: &mut usize,
         parse: impl FnOnce(&[u8]) -> ParseResult<T>,
     ) -> Result<Option<T>, HeadError> {
         let bytes = self.bytes();
-        let examined = std::mem::replace(known, bytes.len());
+        let examined = std::mem::replace(searched, bytes.len());
         if examined == bytes.len() {
             return Ok(None);
         }
@@ -71,7 +71,7 @@ impl ReadBuffer {
             return Ok(None);
         };
         self.consume(length);
-        *known = 0;
+        *searched = 0;
         Ok(Some(head))
     }
 
@@ -106,7 +106,7 @@ impl ReadBuffer {
         if self.buffer.is_empty() {
             let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.inputs.pop());
             self.buffer = spare.unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice());
-            count_checked_out(1);
+            adjust_checked_out_count(1);
         } else if self.end == self.buffer.len() {
             let kept = self.bytes().len();
             if kept * 2 > self.buffer.len() {
@@ -124,7 +124,7 @@ impl ReadBuffer {
         (self.start, self.end) = (0, 0);
         let buffer = std::mem::take(&mut self.buffer);
         if !buffer.is_empty() {
-            count_checked_out(-1);
+            adjust_checked_out_count(-1);
         }
         if buffer.len() == BUFFER_BYTES {
             // `try_with` fails only while the thread exits, when it needs no spare buffers.
@@ -152,7 +152,7 @@ impl WriteBuffer {
     /// Takes an empty buffer from the pool.
     pub(super) fn new() -> Self {
         let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.outputs.pop());
-        count_checked_out(1);
+        adjust_checked_out_count(1);
         Self(spare.unwrap_or_default())
     }
 }
@@ -174,7 +174,7 @@ impl DerefMut for WriteBuffer {
 impl Drop for WriteBuffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0);
-        count_checked_out(-1);
+        adjust_checked_out_count(-1);
         if bytes.capacity() == 0 || bytes.capacity() > SPARE_BUFFER_BYTES_MAX {
             return;
         }
@@ -200,7 +200,7 @@ thread_local! {
 }
 
 /// Adjusts the count of checked-out buffers, which exists only in tests.
-fn count_checked_out(_count: isize) {
+fn adjust_checked_out_count(_count: isize) {
     #[cfg(test)]
     CHECKED_OUT_BUFFERS.set(CHECKED_OUT_BUFFERS.get() + _count);
 }

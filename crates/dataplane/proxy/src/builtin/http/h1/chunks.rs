@@ -73,7 +73,7 @@ pub(super) enum ChunkError {
 pub(super) struct ChunkedDecoder {
     sender: BodySender,
     state: ChunkState,
-    extensions: usize,
+    extension_bytes: usize,
     trailers: Vec<u8>,
     /// Number of body bytes decoded so far, without the chunk framing.
     pub(super) data_bytes: u64,
@@ -90,10 +90,10 @@ enum ChunkState {
     /// After the CR of a chunk-size line, expecting its LF.
     SizeEnd(u64),
     Data(u64),
-    DataReturn,
-    DataEnd,
+    DataCr,
+    DataLf,
     Trailers,
-    Over,
+    Finished,
 }
 
 impl ChunkedDecoder {
@@ -101,14 +101,14 @@ impl ChunkedDecoder {
         Self {
             sender,
             state: ChunkState::Start,
-            extensions: 0,
+            extension_bytes: 0,
             trailers: Vec::new(),
             data_bytes: 0,
         }
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.state == ChunkState::Over
+        self.state == ChunkState::Finished
     }
 
     /// Returns the raw trailers. They are kept only for a complete body that was written in
@@ -127,7 +127,7 @@ impl ChunkedDecoder {
     pub(super) fn decode(
         &mut self,
         input: &[u8],
-        form: BodyEncoding,
+        encoding: BodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<usize, ChunkError> {
         let mut at = 0;
@@ -139,7 +139,7 @@ impl ChunkedDecoder {
                 self.data_bytes += count as u64;
                 at += count;
                 self.state = match left - count as u64 {
-                    0 => ChunkState::DataReturn,
+                    0 => ChunkState::DataCr,
                     left => ChunkState::Data(left),
                 };
                 continue;
@@ -148,7 +148,7 @@ impl ChunkedDecoder {
                 break;
             }
             at += 1;
-            self.state = self.decode_byte(byte, form, out)?;
+            self.state = self.decode_byte(byte, encoding, out)?;
         }
         Ok(at)
     }
@@ -156,7 +156,7 @@ impl ChunkedDecoder {
     fn decode_byte(
         &mut self,
         byte: u8,
-        form: BodyEncoding,
+        encoding: BodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<ChunkState, ChunkError> {
         Ok(match self.state {
@@ -189,21 +189,21 @@ impl ChunkedDecoder {
             ChunkState::SizeEnd(size) => match (byte, size) {
                 (b'\n', 0) => ChunkState::Trailers,
                 (b'\n', _) => {
-                    if form != BodyEncoding::Plain {
+                    if encoding != BodyEncoding::Plain {
                         write_chunk_size(out, size);
                     }
                     ChunkState::Data(size)
                 }
                 _ => return Err(ChunkError::Size),
             },
-            ChunkState::DataReturn if byte == b'\r' => ChunkState::DataEnd,
-            ChunkState::DataEnd if byte == b'\n' => {
-                if form != BodyEncoding::Plain {
+            ChunkState::DataCr if byte == b'\r' => ChunkState::DataLf,
+            ChunkState::DataLf if byte == b'\n' => {
+                if encoding != BodyEncoding::Plain {
                     out.extend_from_slice(b"\r\n");
                 }
                 ChunkState::Start
             }
-            ChunkState::DataReturn | ChunkState::DataEnd => return Err(ChunkError::End),
+            ChunkState::DataCr | ChunkState::DataLf => return Err(ChunkError::End),
             ChunkState::Trailers => {
                 self.trailers.push(byte);
                 if self.trailers.len() > TRAILER_BYTES_MAX {
@@ -211,8 +211,8 @@ impl ChunkedDecoder {
                 }
                 match self.trailers[..] {
                     [b'\r', b'\n'] | [.., b'\r', b'\n', b'\r', b'\n'] => {
-                        self.finish_trailers(form, out)?;
-                        ChunkState::Over
+                        self.finish_trailers(encoding, out)?;
+                        ChunkState::Finished
                     }
                     // The trailers end with a bare LF. The sender has finished, so waiting for CR
                     // LF would hang.
@@ -223,39 +223,43 @@ impl ChunkedDecoder {
                 }
             }
             // `decode` handles these states itself, not byte by byte.
-            ChunkState::Data(_) | ChunkState::Over => self.state,
+            ChunkState::Data(_) | ChunkState::Finished => self.state,
         })
     }
 
     fn count_extension_byte(&mut self) -> Result<(), ChunkError> {
-        self.extensions += 1;
-        if self.extensions > EXTENSION_BYTES_MAX {
+        self.extension_bytes += 1;
+        if self.extension_bytes > EXTENSION_BYTES_MAX {
             return Err(ChunkError::Extensions);
         }
         Ok(())
     }
 
     /// Handles the complete trailers, which follow the last chunk.
-    fn finish_trailers(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
+    fn finish_trailers(
+        &mut self,
+        encoding: BodyEncoding,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ChunkError> {
         let mut trailers = std::mem::take(&mut self.trailers);
         if self.sender == BodySender::Endpoint {
             unfold_header_lines(&mut trailers).map_err(|_| ChunkError::Trailers)?;
         }
-        let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
-        let fields = match httparse::parse_headers(&trailers, &mut room) {
+        let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
+        let fields = match httparse::parse_headers(&trailers, &mut header_slots) {
             // Require httparse to consume all bytes. It stops early only if a line ends with
             // something other than CR LF.
             Ok(httparse::Status::Complete((length, fields))) if length == trailers.len() => fields,
             _ => return Err(ChunkError::Trailers),
         };
-        if form == BodyEncoding::Plain {
+        if encoding == BodyEncoding::Plain {
             self.trailers = trailers;
             return Ok(());
         }
         out.extend_from_slice(b"0\r\n");
         for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
             let is_short = field.name.len() + field.value.len() <= SHORT_TRAILER_BYTES_MAX;
-            if is_short || form == BodyEncoding::Chunks {
+            if is_short || encoding == BodyEncoding::Chunks {
                 super::head::write_field(out, field.name, field.value);
             }
         }
@@ -276,8 +280,8 @@ fn hex_digit_value(byte: u8) -> Option<u64> {
 
 /// Parses trailers that the decoder has validated, and returns the fields that may be forwarded.
 pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
-    let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
-    match httparse::parse_headers(trailers, &mut room) {
+    let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
+    match httparse::parse_headers(trailers, &mut header_slots) {
         Ok(httparse::Status::Complete((_, fields))) => {
             let fields = fields.iter().filter(|field| is_allowed_trailer(field.name));
             fields.copied().collect()

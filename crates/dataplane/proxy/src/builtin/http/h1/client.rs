@@ -19,7 +19,7 @@ use super::{
         exchange::{ClientSide, HttpExchange},
         head_error::ParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{Upload, UploadEnd, UploadProgress, is_success, stall_timeout},
+        upload::{LateUploadOutcome, Upload, UploadProgress, is_success, stall_timeout},
     },
     ClientConnection, ConnectionEnd, ConnectionNextStep, PendingRequest,
     body::BodyRelay,
@@ -207,7 +207,7 @@ impl<'a> ClientSide for H1Client<'a> {
     ) -> ParseResult<Option<ResponseProperties>> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
-        let reuse = if !progress.has_ended() {
+        let reuse = if !progress.has_stopped_sending() {
             // Keep the connection even while the proxy is shedding clients, since closing it would
             // abort the upload. A later response closes it.
             ClientReuse::AfterUpload
@@ -266,11 +266,12 @@ impl H1Client<'_> {
         let started = exchange.attempts.started;
         let sending = pin!(async {
             if progress.has_body {
-                return box_cold_future(request.rest.send(&to, progress, attempt)).await;
+                return box_cold_future(request.rest.send_and_watch_client(&to, progress, attempt))
+                    .await;
             }
             request
                 .rest
-                .forward_disconnect(&to, progress, started)
+                .forward_half_close(&to, progress, started)
                 .await
         });
         let mut upload = Upload::new(sending, progress);
@@ -310,7 +311,7 @@ impl H1Client<'_> {
             }
             if !progress.is_complete()
                 && box_cold_future(self.finish_upload(&mut upload, &mut head, attempt)).await
-                    == UploadEnd::Lost
+                    == LateUploadOutcome::Lost
             {
                 exchange.call.fail();
                 exchange.record_body(body.data_bytes, false);
@@ -332,22 +333,22 @@ impl H1Client<'_> {
         upload: &mut Upload<'_>,
         head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
-    ) -> UploadEnd {
+    ) -> LateUploadOutcome {
         // A client that waits for `100 Continue` and gets an error status instead never sends its
         // body.
         if self.head.expects_continue && !is_success(head.status) {
-            return UploadEnd::Abandoned;
+            return LateUploadOutcome::Abandoned;
         }
         // The response may be delimited by EOF, so shut down the write half now.
         if !head.keeps_client && self.to.half.shutdown().await.is_err() {
-            return UploadEnd::Abandoned;
+            return LateUploadOutcome::Abandoned;
         }
         if head.keep_alive.is_none() {
             upload.progress.record_endpoint_closing();
         }
-        let pause_max = stall_timeout(head.status, &self.shared.limits);
-        let end = upload.finish(head.status, pause_max, attempt).await;
-        head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
+        let stall_limit = stall_timeout(head.status, &self.shared.limits);
+        let end = upload.finish(head.status, stall_limit, attempt).await;
+        head.keeps_client &= matches!(end, LateUploadOutcome::Whole | LateUploadOutcome::Declined);
         // After an upload that outlasted its response, reuse the endpoint connection only if the
         // client has authenticated it (NTLM, Negotiate).
         head.keep_alive.take_if(|_| self.login.is_none());
@@ -394,7 +395,7 @@ impl RequestRemainder<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
     /// only with an error, such as when the endpoint has left the routes and its host is gone. That
     /// case is checked here because the endpoint connection has no timeout during an upload.
-    async fn send(
+    async fn send_and_watch_client(
         &mut self,
         to: &Writer<'_>,
         progress: &UploadProgress,
@@ -406,7 +407,7 @@ impl RequestRemainder<'_> {
             progress.record_end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
             drop(out);
             if progress.is_complete() {
-                self.forward_disconnect(to, progress, Instant::now())
+                self.forward_half_close(to, progress, Instant::now())
                     .await?;
             }
             Ok(())
@@ -414,7 +415,7 @@ impl RequestRemainder<'_> {
         tokio::select! {
             biased;
             Err(failure) = sending => Err(failure),
-            () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::Vanished),
+            () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::HostLost),
         }
     }
 
@@ -432,7 +433,7 @@ impl RequestRemainder<'_> {
     ///
     /// # Errors
     /// When the client has reset the connection.
-    async fn forward_disconnect(
+    async fn forward_half_close(
         &mut self,
         to: &Writer<'_>,
         progress: &UploadProgress,

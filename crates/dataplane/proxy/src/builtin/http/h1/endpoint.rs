@@ -37,7 +37,7 @@ pub(super) struct H1Endpoint<'a> {
     sent: usize,
     /// Number of buffered bytes that were already searched for the end of the response head.
     examined: usize,
-    is_watched: bool,
+    is_monitoring_host: bool,
 }
 
 impl<'a> H1Endpoint<'a> {
@@ -61,7 +61,7 @@ impl<'a> H1Endpoint<'a> {
             out,
             sent: 0,
             examined: 0,
-            is_watched: false,
+            is_monitoring_host: false,
         };
         (endpoint, to)
     }
@@ -69,9 +69,9 @@ impl<'a> H1Endpoint<'a> {
 
 impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
     type Head = C::Head;
-    const IS_SHARED: bool = false;
+    const IS_MULTIPLEXED: bool = false;
 
-    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+    fn poll_request_head_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         let (to, counter) = (self.from.half, &self.attempt.upstream().sent_bytes);
         let written = ready!(socket::poll_write(
             cx,
@@ -82,7 +82,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         ));
         Poll::Ready(match written {
             Err(_) if self.sent == 0 => Err(AttemptError::Unsent),
-            Err(error) if is_host_unreachable(&error) => Err(AttemptError::Vanished),
+            Err(error) if is_host_unreachable(&error) => Err(AttemptError::HostLost),
             // Ignore the write error and read the response: the endpoint may have sent an error
             // response before it closed.
             Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => Ok(()),
@@ -102,9 +102,9 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
             match parsed {
                 Ok(None) => {}
                 Ok(Some(head)) => {
-                    if head.is_some() && self.is_watched {
-                        let unheard_max = self.attempt.shared.limits.unheard_max;
-                        set_socket_options(self.from.half.tcp(), Some(unheard_max));
+                    if head.is_some() && self.is_monitoring_host {
+                        let user_timeout = self.attempt.shared.limits.unheard_max;
+                        set_socket_options(self.from.half.tcp(), Some(user_timeout));
                     }
                     return Poll::Ready(Ok(head));
                 }
@@ -114,7 +114,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
             }
             match ready!(self.from.poll_fill(cx, false)) {
                 Ok(1..) => {}
-                Err(error) if is_host_unreachable(&error) => break AttemptError::Vanished,
+                Err(error) if is_host_unreachable(&error) => break AttemptError::HostLost,
                 // If the endpoint closes after the client's half-close was forwarded, the client is
                 // to blame and the request does not count as lost.
                 _ if self.progress.is_half_closed.load(Relaxed) => {
@@ -129,7 +129,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
     /// Enables short TCP timeouts, so that the kernel fails the connection if the endpoint's host
     /// is gone. Always returns `Pending`, since the loss shows up as an I/O error.
     fn poll_host_loss(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        if !std::mem::replace(&mut self.is_watched, true) {
+        if !std::mem::replace(&mut self.is_monitoring_host, true) {
             enable_fast_host_loss_detection(self.from.half.tcp());
         }
         Poll::Pending

@@ -23,7 +23,7 @@ use crate::builtin::{
     socket_options::set_user_timeout,
     upstream::{
         Upstream,
-        h1_pool::{ConnectionAuth, KeepAlive},
+        h1_pool::{ConnectionAuth, KeepAliveTimeout},
     },
 };
 
@@ -61,8 +61,10 @@ impl H1Connection {
     ) -> Result<Self, AttemptError> {
         let own =
             login.and_then(|login| Self::take_from_pool(attempt, now, false, Some(login.number)));
-        let surely = !attempt.is_repeatable;
-        if let Some(link) = own.or_else(|| Self::take_from_pool(attempt, now, surely, None)) {
+        let skip_near_expiry = !attempt.is_repeatable;
+        if let Some(link) =
+            own.or_else(|| Self::take_from_pool(attempt, now, skip_near_expiry, None))
+        {
             return Ok(link);
         }
         let stream = box_cold_future(attempt.dial()).await;
@@ -75,12 +77,17 @@ impl H1Connection {
     fn take_from_pool(
         attempt: &Attempt<'_>,
         now: Instant,
-        surely: bool,
+        skip_near_expiry: bool,
         login: Option<u64>,
     ) -> Option<Self> {
         let pool = &attempt.upstream().h1_pool;
         Some(Self {
-            stream: pool.take(now, surely, login, attempt.shared.limits.unheard_max)?,
+            stream: pool.take(
+                now,
+                skip_near_expiry,
+                login,
+                attempt.shared.limits.unheard_max,
+            )?,
             read_buffer: ReadBuffer::default(),
             is_fresh: false,
             login,
@@ -103,7 +110,7 @@ impl H1Connection {
     /// Returns the connection to the pool after the response, if it can be reused.
     pub(super) fn pool_if_reusable(
         self,
-        keep_alive: Option<KeepAlive>,
+        keep_alive: Option<KeepAliveTimeout>,
         progress: &UploadProgress,
         now: Instant,
         attempt: &Attempt<'_>,
@@ -118,7 +125,12 @@ impl H1Connection {
     }
 
     /// Adds the connection to the pool of `upstream`, unless it has unread data.
-    pub(super) fn return_to_pool(self, keep_alive: KeepAlive, now: Instant, upstream: &Upstream) {
+    pub(super) fn return_to_pool(
+        self,
+        keep_alive: KeepAliveTimeout,
+        now: Instant,
+        upstream: &Upstream,
+    ) {
         // Unsolicited data from an endpoint must not become the response to the next request.
         if !self.read_buffer.is_empty() {
             return;

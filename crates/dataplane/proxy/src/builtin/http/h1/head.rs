@@ -76,7 +76,7 @@ pub(super) enum Framing {
     Length(u64),
     Chunked,
     /// The body ends with the connection.
-    UntilEnd,
+    UntilEof,
 }
 
 /// Properties of a message and its connection, according to the fields of the head.
@@ -91,9 +91,9 @@ pub(super) struct HeadInfo<'a> {
     /// Whether the Connection header contains `keep-alive`.
     pub(super) keep_alive: bool,
     /// Whether the Connection header contains `upgrade`.
-    pub(super) names_upgrade: bool,
+    pub(super) connection_lists_upgrade: bool,
     /// Whether the Connection header lists other header names, which makes them hop-by-hop.
-    names_others: bool,
+    connection_lists_headers: bool,
     /// Protocol that is requested or accepted: the first Upgrade field.
     pub(super) upgrade: Option<&'a [u8]>,
     pub(super) host: Option<&'a [u8]>,
@@ -120,14 +120,14 @@ impl<'a> HeadInfo<'a> {
         kinds: &'a mut [HeaderKind],
         is_1_1: bool,
     ) -> Result<Self, HeadError> {
-        let mut facts = Self {
+        let mut info = Self {
             kinds: &[],
             length: None,
             is_chunked: false,
             closes: false,
             keep_alive: false,
-            names_upgrade: false,
-            names_others: false,
+            connection_lists_upgrade: false,
+            connection_lists_headers: false,
             upgrade: None,
             host: None,
             has_many_hosts: false,
@@ -146,18 +146,18 @@ impl<'a> HeadInfo<'a> {
             match *kind {
                 HeaderKind::ContentLength => {
                     let length = parse_digits(value).ok_or(HeadError::Length)?;
-                    if facts.length.is_some_and(|earlier| earlier != length) {
+                    if info.length.is_some_and(|earlier| earlier != length) {
                         return Err(HeadError::Length);
                     }
-                    facts.length = Some(length);
+                    info.length = Some(length);
                 }
                 HeaderKind::TransferEncoding => {
                     // Reject any other transfer coding, and a repeated `chunked`, since the proxy
                     // would have to decode them.
-                    if facts.is_chunked || !is_1_1 || !value.eq_ignore_ascii_case(b"chunked") {
+                    if info.is_chunked || !is_1_1 || !value.eq_ignore_ascii_case(b"chunked") {
                         return Err(HeadError::Coding);
                     }
-                    facts.is_chunked = true;
+                    info.is_chunked = true;
                 }
                 HeaderKind::Connection => {
                     connection_bytes += value.len();
@@ -166,41 +166,41 @@ impl<'a> HeadInfo<'a> {
                     }
                     for word in list_items(value) {
                         if word.eq_ignore_ascii_case(b"close") {
-                            facts.closes = true;
+                            info.closes = true;
                         } else if word.eq_ignore_ascii_case(b"keep-alive") {
-                            facts.keep_alive = true;
+                            info.keep_alive = true;
                         } else if word.eq_ignore_ascii_case(b"upgrade") {
-                            facts.names_upgrade = true;
+                            info.connection_lists_upgrade = true;
                         } else {
-                            facts.names_others = true;
+                            info.connection_lists_headers = true;
                         }
                     }
                 }
-                HeaderKind::Upgrade => drop(facts.upgrade.get_or_insert(value)),
+                HeaderKind::Upgrade => drop(info.upgrade.get_or_insert(value)),
                 HeaderKind::Host => {
-                    facts.has_many_hosts |= facts.host.is_some();
-                    facts.host = Some(value);
+                    info.has_many_hosts |= info.host.is_some();
+                    info.host = Some(value);
                 }
                 HeaderKind::Expect => {
-                    facts.expects_continue |= value.eq_ignore_ascii_case(b"100-continue");
+                    info.expects_continue |= value.eq_ignore_ascii_case(b"100-continue");
                 }
-                HeaderKind::Te => facts.takes_trailers |= list_contains(value, b"trailers"),
-                HeaderKind::ForwardedProto => facts.has_forwarded_proto = true,
-                HeaderKind::Date => facts.has_date = true,
+                HeaderKind::Te => info.takes_trailers |= list_contains(value, b"trailers"),
+                HeaderKind::ForwardedProto => info.has_forwarded_proto = true,
+                HeaderKind::Date => info.has_date = true,
                 HeaderKind::Authorization | HeaderKind::ProxyAuthorization => {
-                    facts.authenticates_connection |= authenticates_connection(value);
+                    info.authenticates_connection |= authenticates_connection(value);
                 }
-                HeaderKind::MaxForwards => facts.max_forwards = parse_digits(value),
+                HeaderKind::MaxForwards => info.max_forwards = parse_digits(value),
                 HeaderKind::KeepAlive => {
                     let mut limits =
                         list_items(value).filter_map(|item| item.strip_prefix(b"timeout="));
-                    facts.keep_alive_secs = limits.next().and_then(parse_digits);
+                    info.keep_alive_secs = limits.next().and_then(parse_digits);
                 }
                 _ => {}
             }
         }
-        facts.kinds = kinds;
-        Ok(facts)
+        info.kinds = kinds;
+        Ok(info)
     }
 
     /// Returns whether the field at index `at` is forwarded unchanged: it is neither rewritten nor
@@ -211,7 +211,7 @@ impl<'a> HeadInfo<'a> {
         if is_written_anew || kind.is_hop_by_hop() {
             return false;
         }
-        if !self.names_others || kind.is_always_forwarded() {
+        if !self.connection_lists_headers || kind.is_always_forwarded() {
             return true;
         }
         let name = fields[at].name.as_bytes();

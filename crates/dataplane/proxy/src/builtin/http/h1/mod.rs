@@ -287,7 +287,7 @@ impl ClientConnection<'_> {
                     let deadline = *since + limit;
                     // Close an idle connection early if other clients are waiting for capacity.
                     let interval = if is_idle {
-                        limits.idle_timeout_crowded()
+                        limits.idle_timeout_when_full()
                     } else {
                         limit
                     };

@@ -59,11 +59,11 @@ pub(super) fn parse_and_rewrite_head(
     client: &[u8],
     server: SocketAddr,
     out: &mut Vec<u8>,
-    mut note: impl FnMut(RequestLine<'_>),
+    mut on_request_line: impl FnMut(RequestLine<'_>),
 ) -> ParseResult<RequestProperties> {
-    with_field_buffers(|room, kinds| {
+    with_field_buffers(|header_slots, kinds| {
         let mut head = httparse::Request::new(&mut []);
-        let length = match head.parse_with_uninit_headers(bytes, room)? {
+        let length = match head.parse_with_uninit_headers(bytes, header_slots)? {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
                 check_head_length(bytes)?;
@@ -76,19 +76,19 @@ pub(super) fn parse_and_rewrite_head(
             return Ok(None);
         };
         let is_1_1 = minor == 1;
-        let facts = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
-        note(RequestLine {
+        let info = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
+        on_request_line(RequestLine {
             method,
             target,
             is_1_1,
         });
-        let framing = match facts.length {
-            _ if facts.is_chunked => Framing::Chunked,
+        let framing = match info.length {
+            _ if info.is_chunked => Framing::Chunked,
             None | Some(0) => Framing::Empty,
             Some(length) => Framing::Length(length),
         };
         // Upgrading to HTTP/2 is obsolete (RFC 9113, 3.1), so `Upgrade: h2c` is not forwarded.
-        let names_protocol = facts
+        let names_protocol = info
             .upgrade
             .is_some_and(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"));
         let mut request = RequestProperties {
@@ -98,52 +98,44 @@ pub(super) fn parse_and_rewrite_head(
             is_idempotent: is_idempotent(method),
             // A request with both Content-Length and chunked encoding has an ambiguous end, so
             // close the connection after it (RFC 9112, 6.3).
-            keeps_alive: !facts.closes
-                && (is_1_1 || facts.keep_alive)
-                && !(facts.is_chunked && facts.length.is_some()),
-            asks_upgrade: is_1_1 && names_protocol && facts.names_upgrade,
-            expects_continue: is_1_1 && facts.expects_continue,
-            takes_trailers: facts.takes_trailers,
-            authenticates_connection: facts.authenticates_connection,
+            keeps_alive: !info.closes
+                && (is_1_1 || info.keep_alive)
+                && !(info.is_chunked && info.length.is_some()),
+            asks_upgrade: is_1_1 && names_protocol && info.connection_lists_upgrade,
+            expects_continue: is_1_1 && info.expects_continue,
+            takes_trailers: info.takes_trailers,
+            authenticates_connection: info.authenticates_connection,
             rejection: None,
         };
-        match endpoint_target(method, target, &facts, is_1_1) {
+        match target_for_endpoint(method, target, &info, is_1_1) {
             Ok(target) => {
                 let from_to = (client, server);
-                write_head(
-                    method,
-                    &target,
-                    head.headers,
-                    &facts,
-                    &request,
-                    from_to,
-                    out,
-                );
+                write_head(method, &target, head.headers, &info, &request, from_to, out);
             }
-            Err(refusal) => request.rejection = Some(refusal),
+            Err(rejection) => request.rejection = Some(rejection),
         }
         Ok(Some((length, request)))
     })
 }
 
 /// Determines the request target for the endpoint.
-fn endpoint_target<'a>(
+fn target_for_endpoint<'a>(
     method: &str,
     target: &'a str,
-    facts: &HeadInfo<'_>,
+    info: &HeadInfo<'_>,
     is_1_1: bool,
 ) -> Result<RequestTarget<'a>, RequestRejection> {
     if method == "CONNECT" {
         return Err(RequestRejection::Connect);
     }
-    if facts.has_many_hosts {
+    if info.has_many_hosts {
         return Err(RequestRejection::ManyHosts);
     }
     let target = RequestTarget::parse(target, method == "OPTIONS")?;
-    if facts.host.is_none() && target.authority.is_none() && is_1_1 {
+    if info.host.is_none() && target.authority.is_none() && is_1_1 {
         return Err(RequestRejection::NoHost);
     }
-    if uses_max_forwards(method) && facts.max_forwards == Some(0) {
+    if uses_max_forwards(method) && info.max_forwards == Some(0) {
         return Err(RequestRejection::for_zero_max_forwards(method));
     }
     Ok(target)
@@ -153,7 +145,7 @@ fn write_head(
     method: &str,
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
-    facts: &HeadInfo<'_>,
+    info: &HeadInfo<'_>,
     request: &RequestProperties,
     (client, server): (&[u8], SocketAddr),
     out: &mut Vec<u8>,
@@ -164,43 +156,43 @@ fn write_head(
     // An authority in the target overrides the Host field (RFC 9112, 3.2.2).
     if let Some(host) = target.authority {
         write_field(out, "host", host.as_bytes());
-    } else if facts.host.is_none() {
+    } else if info.host.is_none() {
         write_field(out, "host", server.to_string().as_bytes());
     }
     for (at, field) in fields.iter().enumerate() {
-        let is_written_anew = match facts.kinds[at] {
+        let is_written_anew = match info.kinds[at] {
             HeaderKind::Host => target.authority.is_some(),
             HeaderKind::ForwardedFor => true,
-            HeaderKind::MaxForwards => uses_max_forwards(method) && facts.max_forwards.is_some(),
+            HeaderKind::MaxForwards => uses_max_forwards(method) && info.max_forwards.is_some(),
             _ => false,
         };
-        if !is_written_anew && facts.is_forwarded(fields, at) {
+        if !is_written_anew && info.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
-    if let Some(hops) = facts.max_forwards.filter(|_| uses_max_forwards(method)) {
+    if let Some(hops) = info.max_forwards.filter(|_| uses_max_forwards(method)) {
         write_numeric_field(out, "max-forwards", hops.saturating_sub(1));
     }
-    if facts.takes_trailers && !request.asks_upgrade {
+    if info.takes_trailers && !request.asks_upgrade {
         out.extend_from_slice(TE_TRAILERS_HEADERS);
     }
     if request.asks_upgrade {
         out.extend_from_slice(b"connection: upgrade\r\n");
-        for (field, kind) in fields.iter().zip(facts.kinds) {
+        for (field, kind) in fields.iter().zip(info.kinds) {
             if *kind == HeaderKind::Upgrade {
                 write_field(out, field.name, field.value);
             }
         }
     }
     let add_client = |out: &mut Vec<u8>| out.extend_from_slice(client);
-    facts.write_appended_list_field(
+    info.write_appended_list_field(
         HeaderKind::ForwardedFor,
         "x-forwarded-for",
         fields,
         out,
         add_client,
     );
-    if !facts.has_forwarded_proto {
+    if !info.has_forwarded_proto {
         out.extend_from_slice(b"x-forwarded-proto: http\r\n");
     }
     let via = if request.is_1_1 {
@@ -209,10 +201,10 @@ fn write_head(
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    facts.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
-    if facts.is_chunked {
+    info.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
+    if info.is_chunked {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
-    } else if let Some(length) = facts.length {
+    } else if let Some(length) = info.length {
         write_numeric_field(out, "content-length", length);
     }
     out.extend_from_slice(b"\r\n");

@@ -20,7 +20,7 @@ use crate::builtin::{
         error_responses::ProxyError,
         header_fields::{HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1},
     },
-    upstream::h1_pool::KeepAlive,
+    upstream::h1_pool::KeepAliveTimeout,
 };
 
 /// Headers that tell a client that its connection stays open. The real timeout,
@@ -38,7 +38,7 @@ pub(super) struct ResponseProperties {
     pub(super) framing: Framing,
     pub(super) encoding: BodyEncoding,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
-    pub(super) keep_alive: Option<KeepAlive>,
+    pub(super) keep_alive: Option<KeepAliveTimeout>,
     /// Whether the client's connection stays open.
     pub(super) keeps_client: bool,
 }
@@ -71,7 +71,7 @@ pub(super) struct ParsedResponseHead<'a> {
     pub(super) is_1_1: bool,
     pub(super) framing: Framing,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
-    pub(super) keep_alive: Option<KeepAlive>,
+    pub(super) keep_alive: Option<KeepAliveTimeout>,
 }
 
 impl ParsedResponseHead<'_> {
@@ -90,13 +90,13 @@ impl ParsedResponseHead<'_> {
 pub(super) fn parse_head<T>(
     bytes: &[u8],
     is_head: bool,
-    mut take: impl FnMut(ParsedResponseHead<'_>) -> T,
+    mut on_head: impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> ParseResult<T> {
-    match parse_unfolded(bytes, is_head, &mut take) {
+    match parse_unfolded(bytes, is_head, &mut on_head) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
         // needed.
         Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
-            parse_unfolded(&unfolded_copy(bytes)?, is_head, &mut take)
+            parse_unfolded(&unfolded_copy(bytes)?, is_head, &mut on_head)
         }
         parsed => parsed,
     }
@@ -155,8 +155,8 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
     let mut lines = head[first_field_offset(head)..].split_inclusive(|byte| *byte == b'\n');
     let line = lines.find(|line| {
         let alone = [b"HTTP/1.1 200\r\n", *line].concat();
-        let mut room = [httparse::EMPTY_HEADER];
-        let mut parsed = httparse::Response::new(&mut room);
+        let mut header_slots = [httparse::EMPTY_HEADER];
+        let mut parsed = httparse::Response::new(&mut header_slots);
         parser_config().parse_response(&mut parsed, &alone).is_err()
     })?;
     let colon = line.iter().position(|byte| *byte == b':')?;
@@ -168,11 +168,12 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
 fn parse_unfolded<T>(
     bytes: &[u8],
     is_head: bool,
-    take: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
+    on_head: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> ParseResult<T> {
-    with_field_buffers(|room, kinds| {
+    with_field_buffers(|header_slots, kinds| {
         let mut head = httparse::Response::new(&mut []);
-        let parsed = parser_config().parse_response_with_uninit_headers(&mut head, bytes, room)?;
+        let parsed =
+            parser_config().parse_response_with_uninit_headers(&mut head, bytes, header_slots)?;
         let length = match parsed {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
@@ -188,29 +189,29 @@ fn parse_unfolded<T>(
             return Err(HeadError::Malformed(httparse::Error::Status));
         }
         let is_1_1 = minor == 1;
-        let facts = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
-        let framing = match facts.length {
+        let info = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
+        let framing = match info.length {
             _ if is_head || matches!(status, 101 | 204 | 304) => Framing::Empty,
-            _ if facts.is_chunked => Framing::Chunked,
+            _ if info.is_chunked => Framing::Chunked,
             Some(0) => Framing::Empty,
             Some(length) => Framing::Length(length),
-            None => Framing::UntilEnd,
+            None => Framing::UntilEof,
         };
         // A response with both Content-Length and chunked encoding has an ambiguous end, so the
         // connection is not reused.
-        let is_sure = !(facts.is_chunked && facts.length.is_some());
-        let keeps = !facts.closes
-            && (is_1_1 || facts.keep_alive)
-            && framing != Framing::UntilEnd
-            && is_sure;
-        let taken = take(ParsedResponseHead {
+        let is_unambiguous = !(info.is_chunked && info.length.is_some());
+        let keeps = !info.closes
+            && (is_1_1 || info.keep_alive)
+            && framing != Framing::UntilEof
+            && is_unambiguous;
+        let taken = on_head(ParsedResponseHead {
             status,
             reason: head.reason.unwrap_or_default(),
             fields: head.headers,
-            info: &facts,
+            info: &info,
             is_1_1,
             framing,
-            keep_alive: keeps.then_some(KeepAlive(facts.keep_alive_secs)),
+            keep_alive: keeps.then_some(KeepAliveTimeout(info.keep_alive_secs)),
         });
         Ok(Some((length, taken)))
     })
@@ -235,8 +236,8 @@ pub(super) fn parse_and_rewrite_head(
                 Vec::new()
             });
         }
-        let is_measured = matches!(head.framing, Framing::Empty | Framing::Length(_));
-        let form = if is_measured || !request.is_1_1 {
+        let has_known_length = matches!(head.framing, Framing::Empty | Framing::Length(_));
+        let encoding = if has_known_length || !request.is_1_1 {
             BodyEncoding::Plain
         } else if request.takes_trailers {
             BodyEncoding::Chunks
@@ -260,11 +261,11 @@ pub(super) fn parse_and_rewrite_head(
         let response = ResponseProperties {
             status: head.status,
             framing: head.framing,
-            encoding: form,
+            encoding,
             keep_alive: head.keep_alive,
             keeps_client: is_reused
                 && request.keeps_alive
-                && (is_measured || form != BodyEncoding::Plain),
+                && (has_known_length || encoding != BodyEncoding::Plain),
         };
         out.clear();
         write_head(&head, request, &response, out);
@@ -296,7 +297,7 @@ fn write_head(
         write_connection_headers(out, response.keeps_client);
     }
     match (response.framing, head.info.length) {
-        (Framing::Chunked | Framing::UntilEnd, _) => {
+        (Framing::Chunked | Framing::UntilEof, _) => {
             if response.encoding != BodyEncoding::Plain {
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
             }
@@ -331,13 +332,9 @@ fn encode_interim(head: &ParsedResponseHead<'_>) -> Vec<u8> {
 
 /// Writes the fields to forward, and adds a Via entry.
 fn write_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
-    let ParsedResponseHead {
-        fields,
-        info: facts,
-        ..
-    } = head;
+    let ParsedResponseHead { fields, info, .. } = head;
     for (at, field) in fields.iter().enumerate() {
-        if facts.is_forwarded(fields, at) {
+        if info.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
@@ -347,7 +344,7 @@ fn write_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    facts.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
+    info.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
 }
 
 /// Writes the status line, in the HTTP version of the client.

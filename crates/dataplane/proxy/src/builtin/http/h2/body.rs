@@ -199,12 +199,12 @@ pub(super) async fn send_with_flow_control(
 ) -> Result<(), h2::Error> {
     loop {
         to.reserve_capacity(bytes.len());
-        let mut room = to.capacity();
-        if room == 0 && !bytes.is_empty() {
+        let mut capacity = to.capacity();
+        if capacity == 0 && !bytes.is_empty() {
             let granted = poll_fn(|cx| to.poll_capacity(cx)).await;
-            room = granted.ok_or(h2::Reason::CANCEL)??;
+            capacity = granted.ok_or(h2::Reason::CANCEL)??;
         }
-        let piece = bytes.split_to(room.min(bytes.len()));
+        let piece = bytes.split_to(capacity.min(bytes.len()));
         let is_over = bytes.is_empty();
         let is_end = is_last && is_over;
         // Skip empty frames, which receivers count as a flooding attack.

@@ -27,7 +27,7 @@ use super::{
         h1::bridge,
         head_error::ParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{Upload, UploadEnd, UploadProgress, stall_timeout},
+        upload::{LateUploadOutcome, Upload, UploadProgress, stall_timeout},
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
@@ -108,7 +108,7 @@ impl ClientConnection {
                 started,
             )
         });
-        let refusal =
+        let rejection =
             h2_header_rewrite::prepare_request(head, &self.forwarded_for, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
         let unset = pin!(deadline_timer::unarmed_sleep());
@@ -116,7 +116,7 @@ impl ClientConnection {
             attempts: RetryState::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
             call: CallTracker::start_request(&self.meter, started),
-            rejection: refusal.map(ProxyError::Refused),
+            rejection: rejection.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
             timer: DeadlineTimer(unset),
             record,
@@ -193,7 +193,7 @@ impl ClientSide for H2Client<'_> {
         _: &UploadProgress,
         _: &mut Vec<u8>,
     ) -> ParseResult<Option<Self::Head>> {
-        bridge::read_head(bytes, self)
+        bridge::parse_head_or_relay_interim(bytes, self)
     }
 
     async fn send_error(
@@ -306,12 +306,12 @@ impl H2Client<'_> {
         let _late = CountGuard::new(&self.connection.late_uploads);
         let finishing = async {
             if status < 400 {
-                let pause_max = stall_timeout(status, &self.connection.shared.limits);
-                return upload.finish(status, pause_max, attempt).await;
+                let stall_limit = stall_timeout(status, &self.connection.shared.limits);
+                return upload.finish(status, stall_limit, attempt).await;
             }
             let stopping = sleep(UPLOAD_STOP_TIMEOUT);
             let end = upload.finish(status, UPLOAD_STOP_TIMEOUT, attempt).await;
-            if end != UploadEnd::Whole {
+            if end != LateUploadOutcome::Whole {
                 stopping.await;
             }
             end
@@ -320,11 +320,13 @@ impl H2Client<'_> {
             biased;
             end = finishing => end,
             // The upload does not notice a reset by the client while it waits for the endpoint.
-            _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
+            _ = poll_fn(|cx| to.poll_reset(cx)) => LateUploadOutcome::Abandoned,
         };
         match end {
-            UploadEnd::Whole | UploadEnd::Declined | UploadEnd::Abandoned => Ok(()),
-            UploadEnd::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
+            LateUploadOutcome::Whole
+            | LateUploadOutcome::Declined
+            | LateUploadOutcome::Abandoned => Ok(()),
+            LateUploadOutcome::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
         }
     }
 
@@ -347,7 +349,7 @@ impl H2Client<'_> {
         let is_full = shared.capacity.permits.available_permits() == 0;
         // Mark the proxy as crowded so that idle clients are closed, as for a client that waits at
         // a listener.
-        let _waiting = is_full.then(|| CountGuard::new(&shared.crowded_ports));
+        let _waiting = is_full.then(|| CountGuard::new(&shared.permit_waiters));
         self.permit = tokio::select! {
             biased;
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),

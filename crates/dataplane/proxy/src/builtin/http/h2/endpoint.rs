@@ -91,10 +91,10 @@ struct H2Endpoint<'a> {
 
 impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     type Head = Response<RecvStream>;
-    const IS_SHARED: bool = true;
+    const IS_MULTIPLEXED: bool = true;
 
     /// Always ready: the head was handed to the connection when the stream was opened.
-    fn poll_sent(&mut self, _: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+    fn poll_request_head_sent(&mut self, _: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         Poll::Ready(Ok(()))
     }
 
@@ -146,8 +146,8 @@ async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
     let limit = attempt.shared.limits.connect_timeout;
     if is_quiet && upstream.is_host_silent(limit).await {
         pool.record_host_failure(&attempt.selected, Instant::now());
-        upstream.h2_pool.close();
-        if attempt.may_repeat {
+        upstream.h2_pool.drain_connections();
+        if attempt.can_fail_over {
             return;
         }
     }

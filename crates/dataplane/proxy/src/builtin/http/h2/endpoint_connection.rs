@@ -20,8 +20,8 @@ use h2::client::SendRequest;
 use tokio::time::timeout;
 
 use super::{
-    super::HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX, RESET_STREAMS_MAX,
-    STREAM_WINDOW_BYTES, StreamWindow,
+    super::HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX, STREAM_WINDOW_BYTES,
+    StreamWindow, TRACKED_RESET_STREAMS_MAX,
 };
 use crate::{
     builtin::{
@@ -37,10 +37,10 @@ use crate::{
 
 /// Time limit for an endpoint to show that it supports HTTP/2.
 const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an endpoint is assumed not to support HTTP/2. The shorter `SILENT_ENDPOINT_TTL` applies
+/// How long an endpoint is assumed not to support HTTP/2. The shorter `HTTP1_ONLY_TTL_AFTER_SILENCE` applies
 /// if it closed without sending a frame header, since it may have been starting.
 const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
-const SILENT_ENDPOINT_TTL: Duration = Duration::from_secs(1);
+const HTTP1_ONLY_TTL_AFTER_SILENCE: Duration = Duration::from_secs(1);
 /// Type of the first frame of a server (RFC 9113, 6.5).
 const SETTINGS_FRAME_TYPE: u8 = 4;
 
@@ -58,7 +58,7 @@ pub(super) async fn get_or_open_connection(
         Some(PoolLookup::Http1Only) => return Ok(None),
         None => {}
     }
-    let _turn = client.connect_lock.lock().await;
+    let _connect_guard = client.connect_lock.lock().await;
     // Another request of the client may have opened a connection during the wait.
     match upstream.h2_pool.lookup(client) {
         Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
@@ -67,7 +67,9 @@ pub(super) async fn get_or_open_connection(
     }
     let requests = Arc::<AtomicUsize>::default();
     let sender = handshake(dial.await?, upstream.clone(), requests.clone()).await;
-    Ok(upstream.h2_pool.add(sender, requests, client, upstream))
+    Ok(upstream
+        .h2_pool
+        .add_and_reserve_stream(sender, requests, client, upstream))
 }
 
 /// Starts HTTP/2 on a connection. `requests` counts the requests in flight on it.
@@ -93,10 +95,10 @@ async fn handshake(
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
-        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
+        .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake(io)
         .await
-        .map_err(|_| SILENT_ENDPOINT_TTL)?;
+        .map_err(|_| HTTP1_ONLY_TTL_AFTER_SILENCE)?;
     // Drives the connection until its first frame is read, so that the endpoint's limits are known.
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
@@ -105,7 +107,7 @@ async fn handshake(
         match is_complete.then(|| beginning[3] == SETTINGS_FRAME_TYPE) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
             Some(_) => Poll::Ready(Err(HTTP1_ONLY_TTL)),
-            None if has_ended => Poll::Ready(Err(SILENT_ENDPOINT_TTL)),
+            None if has_ended => Poll::Ready(Err(HTTP1_ONLY_TTL_AFTER_SILENCE)),
             None => Poll::Pending,
         }
     });

@@ -58,7 +58,7 @@ const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
 /// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
 /// cancel all of its requests at once.
-const RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
+const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ fn stream_window(streams: usize) -> u32 {
 /// already read from the client.
 pub(super) async fn serve(
     client: TcpStream,
-    early: Bytes,
+    already_read: Bytes,
     caller: Caller,
     port: &Arc<ServedPort>,
     meter: &Arc<CallMeter>,
@@ -106,7 +106,7 @@ pub(super) async fn serve(
     let io = CountedStream {
         stream: ProxyStream::Tcp(client),
         byte_counter: ByteCounter::Client(port.clone()),
-        prefetched: early,
+        prefetched: already_read,
         sniffed: None,
     };
     let handshake = h2::server::Builder::new()
@@ -115,7 +115,7 @@ pub(super) async fn serve(
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
-        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
+        .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
         return;
@@ -125,7 +125,7 @@ pub(super) async fn serve(
         meter: meter.clone(),
         shared: shared.clone(),
         caller,
-        forwarded_for: h2_header_rewrite::address_value(
+        forwarded_for: h2_header_rewrite::address_header_value(
             shared.client_address(caller.address.ip(), port),
         ),
         connection_owner: Arc::new(ConnectionOwner::default()),
@@ -169,7 +169,7 @@ pub(super) async fn serve(
                 }
             }
             // Close an idle connection if other clients are waiting for capacity.
-            () = sleep(shared.limits.idle_timeout_crowded()), if streams.is_empty() && !is_retiring => {
+            () = sleep(shared.limits.idle_timeout_when_full()), if streams.is_empty() && !is_retiring => {
                 if shared.has_waiting_clients() {
                     is_retiring = true;
                     connection.graceful_shutdown();

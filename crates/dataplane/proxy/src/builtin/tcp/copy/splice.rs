@@ -51,7 +51,7 @@ pub(super) async fn splice_while_ready(
     from: &TcpStream,
     to: &TcpStream,
     left: &mut u64,
-    moved: impl Fn(usize),
+    on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
     // If no pipe is available, the caller goes on copying through a buffer.
     let Ok(pipe) = Pipe::take_from_pool() else {
@@ -66,7 +66,7 @@ pub(super) async fn splice_while_ready(
         };
         *left -= count as u64;
         pipe.drain_to(to, count).await.map_err(CopyError::To)?;
-        moved(count);
+        on_copied(count);
         coop::consume_budget().await;
     }
     pipe.return_to_pool();
@@ -99,15 +99,16 @@ impl Pipe {
         }
     }
 
-    fn fill_from(&self, from: &TcpStream, most: u64) -> io::Result<usize> {
-        let most = usize::try_from(most).map_or(self.bytes, |most| most.min(self.bytes));
+    fn fill_from(&self, from: &TcpStream, max_bytes: u64) -> io::Result<usize> {
+        let max_bytes =
+            usize::try_from(max_bytes).map_or(self.bytes, |max_bytes| max_bytes.min(self.bytes));
         from.try_io(Interest::READABLE, || {
             Ok(splice(
                 from,
                 None,
                 &self.writer,
                 None,
-                most,
+                max_bytes,
                 splice_flags(),
             )?)
         })
@@ -166,12 +167,12 @@ mod tests {
             received
         });
         let carried = AtomicU64::new(0);
-        let moved = |count: usize| {
+        let on_copied = |count: usize| {
             carried.fetch_add(count as u64, Relaxed);
         };
         let mut left = u64::MAX;
         while from.peek(&mut [0]).await.unwrap() > 0 {
-            splice_while_ready(&from, &to, &mut left, moved)
+            splice_while_ready(&from, &to, &mut left, on_copied)
                 .await
                 .unwrap();
         }

@@ -6,8 +6,8 @@ use super::*;
 /// the same for the cluster "default".
 #[test]
 fn messages_match_go_byte_for_byte() {
-    let mut sourced = probe(42, "node-b");
-    sourced.source = source(address(1), "node-a");
+    let mut sourced = ping_body(42, "node-b");
+    sourced.source = reply_address(address(1), "node-a");
     let relay = |source| {
         let mut request = relay_request(300, 2, true);
         (request.node, request.source) = ("node-b".to_owned(), source);
@@ -40,11 +40,15 @@ fn messages_match_go_byte_for_byte() {
         ("alive", true, announce(v4, meta)),
         ("alive-nil-meta", true, announce(v4, "")),
         ("alive-without-cluster", false, announce(v4, "")),
-        ("alive-v4-mapped-empty-meta", false, announce(mapped(1), "")),
+        (
+            "alive-v4-mapped-empty-meta",
+            false,
+            announce(ipv4_mapped_address(1), ""),
+        ),
     ] {
-        let (bytes, encoded) = (golden(name), encode(&message));
+        let (bytes, encoded) = (golden_bytes(name), encode(&message));
         let expected = good(vec![message]);
-        let packet = decode_packet(&bytes, &lenient("default"));
+        let packet = decode_packet(&bytes, &lenient_filter("default"));
         assert_eq!(packet, expected, "{name}");
         assert_eq!(encoded == bytes, is_identical, "{name}");
         assert_eq!(decode(&encoded), expected, "{name}");
@@ -64,22 +68,22 @@ fn containers_match_go_byte_for_byte() {
         for message in &messages {
             assert!(builder.push(&encode_message(message, "default")));
         }
-        assert_eq!(builder.finish(false, crc), golden(name), "{name}");
-        assert_eq!(decode(&golden(name)), good(messages), "{name}");
+        assert_eq!(builder.finish(false, crc), golden_bytes(name), "{name}");
+        assert_eq!(decode(&golden_bytes(name)), good(messages), "{name}");
     }
-    let ack = golden("ack");
+    let ack = golden_bytes("ack");
     for (name, inner) in [
         ("compress-40-a", &[b'a'; 40][..]),
         ("compress-one-a", b"a"),
         ("stream-compressed-ack", &ack),
     ] {
-        assert_eq!(compress(inner), golden(name), "{name}");
+        assert_eq!(compress(inner), golden_bytes(name), "{name}");
     }
     for (name, error) in [
         ("compress-40-a", WireError::UnknownType { type_id: b'a' }),
         ("compress-nothing", WireError::EmptyMessage),
         ("label", WireError::Label(LabelProblem::Second)),
     ] {
-        assert_eq!(decode(&golden(name)), bad(error), "{name}");
+        assert_eq!(decode(&golden_bytes(name)), bad(error), "{name}");
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{sim::go_sidecar::check_datagram, wire::limits::RESULTS_PER_PACKET_MAX};
+use crate::{sim::go_sidecar::check_datagram, wire::limits::MESSAGES_AND_ERRORS_PER_PACKET_MAX};
 
 fn any_name() -> impl Strategy<Value = String> {
     "[a-zA-Z0-9äß. -]{1,40}"
@@ -118,7 +118,7 @@ proptest! {
         let message = [&[type_id][..], &content].concat();
         for datagram in [crc(&message), compound(&[&message, &message]), compress(&message), message] {
             let packet = decode(&datagram);
-            prop_assert!(packet.errors.len() <= RESULTS_PER_PACKET_MAX);
+            prop_assert!(packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
         }
     }
 
@@ -150,7 +150,7 @@ proptest! {
         for damaged in [&datagram[..], &datagram[..at]] {
             let packet = decode_packet(damaged, &filter(""));
             prop_assert!(packet.messages.len() <= MESSAGES_PER_PACKET_MAX);
-            prop_assert!(packet.messages.len() + packet.errors.len() <= RESULTS_PER_PACKET_MAX);
+            prop_assert!(packet.messages.len() + packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
         }
     }
 }
@@ -175,6 +175,6 @@ fn each_open_compound_can_add_an_error_beyond_the_cap() {
     assert_eq!(packet.messages.len(), MESSAGES_PER_PACKET_MAX);
     assert_eq!(
         packet.messages.len() + packet.errors.len(),
-        RESULTS_PER_PACKET_MAX
+        MESSAGES_AND_ERRORS_PER_PACKET_MAX
     );
 }

@@ -4,7 +4,10 @@ use super::*;
 
 /// Decodes an announcement with one field replaced or, by an empty value, omitted.
 fn alive_with(key: &str, value: &[u8]) -> DecodedPacket {
-    decode_packet(&[vec![4], node_with(key, value)].concat(), &filter(""))
+    decode_packet(
+        &[vec![4], node_map_with_field(key, value)].concat(),
+        &filter(""),
+    )
 }
 
 /// Returns the only error of a packet without messages.
@@ -72,7 +75,7 @@ fn structures_are_read_as_leniently_as_in_go() {
         assert_eq!(decode(datagram), good(vec![ping(0, "")]));
     }
     // Booleans are also accepted as numbers.
-    let target = raw(&[1, 2, 3, 4]);
+    let target = msgpack_string(&[1, 2, 3, 4]);
     for (value, nack) in [
         (0xc2, false),
         (0xc3, true),
@@ -85,7 +88,7 @@ fn structures_are_read_as_leniently_as_in_go() {
             ("Node", b"\xa1n"),
             ("Target", &target),
         ];
-        let packet = decode(&structure(1, &fields));
+        let packet = decode(&message_with_fields(1, &fields));
         assert!(matches!(&packet.messages[0], Message::IndirectPing(relay) if relay.nack == nack));
     }
 }
@@ -111,7 +114,7 @@ fn structures_of_another_shape_are_refused() {
 
 #[test]
 fn fields_are_checked() {
-    let v6 = |addr: &str| raw(&addr.parse::<std::net::Ipv6Addr>().unwrap().octets());
+    let v6 = |addr: &str| msgpack_string(&addr.parse::<std::net::Ipv6Addr>().unwrap().octets());
     for (field, value) in [
         ("Addr", &b""[..]),
         ("Addr", b"\xc0"),
@@ -124,10 +127,10 @@ fn fields_are_checked() {
         ("Addr", &v6("ff02::1")),
         ("Incarnation", b"\x00"),
         ("Incarnation", b""),
-        ("Meta", &raw(&[0; 513])),
+        ("Meta", &msgpack_string(&[0; 513])),
         ("Node", b"\xa0"),
         ("Node", b""),
-        ("Node", &raw(&[b'n'; 256])),
+        ("Node", &msgpack_string(&[b'n'; 256])),
         ("Node", b"\xa3a\nb"),
         ("Node", b"\xa3a\x1bb"),
         ("Vsn", b""),
@@ -141,8 +144,8 @@ fn fields_are_checked() {
     }
     for (field, value) in [
         ("Port", &b""[..]),
-        ("Meta", &raw(&[0; 512])),
-        ("Node", &raw(&[b'n'; NAME_BYTES_MAX])),
+        ("Meta", &msgpack_string(&[0; 512])),
+        ("Node", &msgpack_string(&[b'n'; NAME_BYTES_MAX])),
         ("Vsn", b"\xa7\x01\x05\x02\x00\x00\x00\x09"),
         ("Addr", &v6("2001:db8::1")),
     ] {
@@ -153,14 +156,14 @@ fn fields_are_checked() {
 
 #[test]
 fn names_in_every_message_are_checked() {
-    let long = raw(&[b'n'; 256]);
+    let long = msgpack_string(&[b'n'; 256]);
     for (type_id, field, value) in [
         (0, "Node", &long[..]),
         (0, "SourceNode", &long),
         (1, "Node", b"\xc0"),
         (1, "Target", b"\xc0"),
         (1, "Target", b"\xa2\x01\x02"),
-        (2, "Payload", &raw(&[0; 513])),
+        (2, "Payload", &msgpack_string(&[0; 513])),
         (3, "Node", b"\xc0"),
         (3, "From", &long),
         (5, "Node", b"\xc0"),
@@ -172,7 +175,10 @@ fn names_in_every_message_are_checked() {
             ("Target", b"\xa4abcd"),
             (field, value),
         ];
-        let error = error_of(decode_packet(&structure(type_id, &fields), &filter("")));
+        let error = error_of(decode_packet(
+            &message_with_fields(type_id, &fields),
+            &filter(""),
+        ));
         assert!(error.contains(&format!(".{field} is")), "{error}");
     }
 }
@@ -186,10 +192,10 @@ fn incomplete_source_is_ignored() {
         (
             b"\xa4\x01\x02\x03\x04",
             7,
-            source(([1, 2, 3, 4], 7).into(), ""),
+            reply_address(([1, 2, 3, 4], 7).into(), ""),
         ),
     ] {
-        let packet = decode(&structure(
+        let packet = decode(&message_with_fields(
             0,
             &[("SourceAddr", addr), ("SourcePort", &[port])],
         ));
@@ -201,7 +207,7 @@ fn incomplete_source_is_ignored() {
 fn cluster_names_are_compared_byte_for_byte() {
     let message = |name: Option<&str>| match name {
         Some(name) => encode_message(&Message::Alive(alive(2, 1)), name),
-        None => [vec![4], node_with("", b"")].concat(),
+        None => [vec![4], node_map_with_field("", b"")].concat(),
     };
     for (name, filter, accepted) in [
         (Some("lab"), filter("lab"), true),
@@ -214,10 +220,10 @@ fn cluster_names_are_compared_byte_for_byte() {
         (Some(""), filter(""), true),
         (None, filter("lab"), false),
         (None, filter(""), true),
-        (None, lenient("lab"), true),
-        (Some("lab"), lenient("lab"), true),
-        (Some("other"), lenient("lab"), false),
-        (Some(""), lenient("lab"), false),
+        (None, lenient_filter("lab"), true),
+        (Some("lab"), lenient_filter("lab"), true),
+        (Some("other"), lenient_filter("lab"), false),
+        (Some(""), lenient_filter("lab"), false),
     ] {
         let packet = decode_packet(&message(name), &filter);
         if accepted {

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn oversized_values_are_rejected_at_their_head() {
-    let entry = [exchange_head(b"\x01", b"\x00"), b"\x81\xa4Name".to_vec()].concat();
+    let entry = [push_pull_header(b"\x01", b"\x00"), b"\x81\xa4Name".to_vec()].concat();
     for start in [
         &b"\x00\x81\xa4Node"[..],
         b"\x00\x81\xa1x",
@@ -31,7 +31,7 @@ fn declared_counts_have_ranges() {
         (8, "UserMsgLen", 1 << 20),
     ] {
         let declare = |value: i64| {
-            structure(
+            message_with_fields(
                 type_id,
                 &[(field, &[&[0xd3][..], &value.to_be_bytes()].concat())],
             )
@@ -42,7 +42,7 @@ fn declared_counts_have_ranges() {
         assert_eq!(feed(&declare(max)), Ok(StreamProgress::NeedMore));
     }
     // No more entries than the bytes of a compressed table can hold.
-    let stream = packet::compress(&[exchange_head(b"\x02", b"\x00"), vec![0; 39]].concat());
+    let stream = packet::compress(&[push_pull_header(b"\x02", b"\x00"), vec![0; 39]].concat());
     assert_eq!(refused(&stream), length("Nodes", 2, 1));
 }
 
@@ -62,7 +62,7 @@ fn stream_is_capped_raw_and_inflated() {
     // An endless stream of small entries.
     let mut decoder = StreamDecoder::new(filter(""));
     let skipped = [&b"\x81\xa1x\xda\xff\xff"[..], &[0; 65_535]].concat();
-    let head = exchange_head(b"\xce\x00\x01\x00\x00", b"\x00");
+    let head = push_pull_header(b"\xce\x00\x01\x00\x00", b"\x00");
     assert_eq!(decoder.feed(&head), Ok(StreamProgress::NeedMore));
     let outcome = (0..=STREAM_BYTES_MAX / skipped.len())
         .map(|_| decoder.feed(&skipped))

@@ -195,7 +195,7 @@ fn old_engines_serve_both_families_at_one_port() {
             ports.announced.first().map(|port| port.ip.clone())
         };
         assert_eq!(announced(&container), None);
-        let both = container.bound_to_both_families();
+        let both = container.with_dual_stack_bindings();
         assert_eq!(announced(&both), Some(advertise_ip.to_string()));
     }
 }
@@ -248,7 +248,7 @@ fn locality_any_is_announced_only_where_it_is_not_the_default() {
             ..context()
         };
         let instance = map_container(&container, context).instance.unwrap();
-        let is_announced = instance.service.traits.has_any_locality();
+        let is_announced = instance.service.tags.has_any_locality();
         assert_eq!(is_announced, expected, "{ip} {locality:?}");
     }
 }

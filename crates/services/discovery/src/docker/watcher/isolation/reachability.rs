@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time::timeout};
 
 use net::{
     half_open,
-    interfaces::{interfaces, source_towards},
+    interfaces::{interfaces, source_address_for},
     namespace,
 };
 use sys::process::descriptors::is_resource_exhaustion;
@@ -110,67 +110,68 @@ impl ReachabilityTarget {
         let listed = listed.or_else(|| self.addresses.first().copied());
         let ip = direct.as_ref().map(|(ip, _)| *ip).or(listed);
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut way = Reachability {
+        let mut reachability = Reachability {
             ip,
             is_bridged: direct.is_some(),
             is_ambiguous: direct.is_none()
                 && (ip.is_loopback()
-                    || source_towards(ip)
+                    || source_address_for(ip)
                         .is_some_and(|source| source == ip || bridges.contains(&source))),
             namespace: None,
             open_ports: 0,
             unreachable: Vec::new(),
             namespace_error: None,
         };
-        let answers = direct.map(|(_, answers)| answers);
-        let accepted = answers
+        let outcomes = direct.map(|(_, outcomes)| outcomes);
+        let accepted = outcomes
             .iter()
             .flatten()
-            .filter(|answer| **answer == ConnectOutcome::Accepted);
-        way.open_ports = accepted.count();
-        if answers.as_deref().is_some_and(accepts_all) {
-            return way;
+            .filter(|outcome| **outcome == ConnectOutcome::Accepted);
+        reachability.open_ports = accepted.count();
+        if outcomes.as_deref().is_some_and(all_connections_accepted) {
+            return reachability;
         }
-        match (self.find_namespace(ip), answers) {
-            (Ok(entrance), None) => {
-                way.namespace = Some(entrance);
+        match (self.find_namespace(ip), outcomes) {
+            (Ok(netns), None) => {
+                reachability.namespace = Some(netns);
                 // Test from inside the namespace too: the container's own firewall may drop the
                 // packets, as it does on a swarm's routing mesh.
-                let inside = self.test_ports(ip, Some(entrance), limit).await;
-                way.unreachable = self.unresponsive_ports(&inside);
+                let inside = self.test_ports(ip, Some(netns), limit).await;
+                reachability.unreachable = self.unresponsive_ports(&inside);
             }
-            (Ok(entrance), Some(mut answers)) => {
-                let inside = self.test_ports(ip, Some(entrance), limit).await;
+            (Ok(netns), Some(mut outcomes)) => {
+                let inside = self.test_ports(ip, Some(netns), limit).await;
                 let is_better = |direct: &[ConnectOutcome]| {
                     inside
                         .iter()
                         .zip(direct)
                         .any(|(inside, direct)| inside > direct)
                 };
-                if is_better(&answers) && !answers.contains(&ConnectOutcome::Silent) {
+                if is_better(&outcomes) && !outcomes.contains(&ConnectOutcome::Silent) {
                     // The ports did better from inside than directly. Either a firewall rejects
                     // direct connections, or the server started listening between the two tests.
                     // Repeat the direct test to find out which.
-                    answers = self.test_ports(ip, None, limit).await;
+                    outcomes = self.test_ports(ip, None, limit).await;
                 }
-                way.namespace = is_better(&answers).then_some(entrance);
+                reachability.namespace = is_better(&outcomes).then_some(netns);
             }
-            (Err(obstacle), answers) => {
-                way.unreachable = match answers {
-                    Some(answers) => self.unresponsive_ports(&answers),
+            (Err(error), outcomes) => {
+                reachability.unreachable = match outcomes {
+                    Some(outcomes) => self.unresponsive_ports(&outcomes),
                     None => self.ports.clone(),
                 };
-                way.namespace_error = (!way.unreachable.is_empty()).then_some(obstacle);
+                reachability.namespace_error =
+                    (!reachability.unreachable.is_empty()).then_some(error);
             }
         }
-        way
+        reachability
     }
 
     /// Returns the ports that did not respond. Untested ports get the result of the last tested
     /// one.
-    fn unresponsive_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
+    fn unresponsive_ports(&self, outcomes: &[ConnectOutcome]) -> Vec<u16> {
         let is_silent = |index: usize| {
-            answers.get(index).or_else(|| answers.last()) == Some(&ConnectOutcome::Silent)
+            outcomes.get(index).or_else(|| outcomes.last()) == Some(&ConnectOutcome::Silent)
         };
         let ports = self.ports.iter().enumerate();
         ports
@@ -188,7 +189,7 @@ impl ReachabilityTarget {
         limit: Duration,
     ) -> Option<(IpAddr, Vec<ConnectOutcome>)> {
         let is_on_bridge = |address: &&IpNet| {
-            let source = source_towards(address.addr());
+            let source = source_address_for(address.addr());
             source.is_some_and(|source| {
                 bridges.contains(&source) && address.contains(&source) && source != address.addr()
             })
@@ -200,24 +201,24 @@ impl ReachabilityTarget {
             .map(IpNet::addr)
             .collect();
         ips.sort_by_key(|ip| Some(*ip) != current);
-        let faults = |answers: &[ConnectOutcome]| {
+        let faults = |outcomes: &[ConnectOutcome]| {
             [
                 ConnectOutcome::Silent,
                 ConnectOutcome::Busy,
                 ConnectOutcome::Refused,
             ]
-            .map(|fault| answers.iter().filter(|answer| **answer == fault).count())
+            .map(|fault| outcomes.iter().filter(|outcome| **outcome == fault).count())
         };
         let mut best: Option<(IpAddr, Vec<ConnectOutcome>)> = None;
         for ip in ips {
-            let answers = self.test_ports(ip, None, limit).await;
-            if accepts_all(&answers) {
-                return Some((ip, answers));
+            let outcomes = self.test_ports(ip, None, limit).await;
+            if all_connections_accepted(&outcomes) {
+                return Some((ip, outcomes));
             } else if best
                 .as_ref()
-                .is_none_or(|(_, best)| faults(&answers) < faults(best))
+                .is_none_or(|(_, best)| faults(&outcomes) < faults(best))
             {
-                best = Some((ip, answers));
+                best = Some((ip, outcomes));
             }
         }
         best
@@ -227,25 +228,25 @@ impl ReachabilityTarget {
     async fn test_ports(
         &self,
         ip: IpAddr,
-        entrance: Option<NetworkNamespace>,
+        netns: Option<NetworkNamespace>,
         limit: Duration,
     ) -> Vec<ConnectOutcome> {
         let mut tests = JoinSet::new();
         for port in self.ports.iter().copied().take(TESTED_PORTS_MAX) {
             tests.spawn(async move {
-                let test = |port| test_port(SocketAddr::new(ip, port), entrance, limit);
-                let answer = match test(port).await {
+                let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
+                let outcome = match test(port).await {
                     ConnectOutcome::Silent if test(CLOSED_PORT).await != ConnectOutcome::Silent => {
                         ConnectOutcome::Busy
                     }
-                    answer => answer,
+                    outcome => outcome,
                 };
-                (port, answer)
+                (port, outcome)
             });
         }
-        let mut answers = tests.join_all().await;
-        answers.sort_unstable();
-        answers.into_iter().map(|(_, answer)| answer).collect()
+        let mut outcomes = tests.join_all().await;
+        outcomes.sort_unstable();
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
     /// Finds the container's network namespace, and verifies that it can be entered and has the
@@ -253,19 +254,19 @@ impl ReachabilityTarget {
     fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, NamespaceError> {
         use std::os::unix::fs::MetadataExt as _;
 
-        let obstacle = |error: io::Error| match error.kind() {
+        let to_namespace_error = |error: io::Error| match error.kind() {
             io::ErrorKind::PermissionDenied => NamespaceError::NoPrivileges,
             _ => NamespaceError::NoProcess,
         };
         let process = self
             .process
-            .filter(|process| !ip.is_unspecified() && is_process_of(*process, &self.id));
+            .filter(|process| !ip.is_unspecified() && is_process_in_container(*process, &self.id));
         let process = process.ok_or(NamespaceError::NoProcess)?;
         let inode = fs::metadata(format!("/proc/{process}/ns/net"))
-            .map_err(obstacle)?
+            .map_err(to_namespace_error)?
             .ino();
-        let inside =
-            namespace::run_in_namespace(process, inode, || Ok(interfaces())).map_err(obstacle)?;
+        let inside = namespace::run_in_namespace(process, inode, || Ok(interfaces()))
+            .map_err(to_namespace_error)?;
         let has_address = inside
             .iter()
             .any(|interface| interface.addresses.contains(&ip));
@@ -277,10 +278,10 @@ impl ReachabilityTarget {
 
 async fn test_port(
     address: SocketAddr,
-    entrance: Option<NetworkNamespace>,
+    netns: Option<NetworkNamespace>,
     limit: Duration,
 ) -> ConnectOutcome {
-    match timeout(limit, half_open::probe_in_namespace(address, entrance)).await {
+    match timeout(limit, half_open::probe_in_namespace(address, netns)).await {
         Ok(Ok(())) => ConnectOutcome::Accepted,
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             ConnectOutcome::Refused
@@ -299,7 +300,7 @@ async fn test_port(
 
 /// Whether this PID belongs to the container. Docker's PIDs may refer to another PID namespace or
 /// another host.
-pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool {
+pub(in crate::docker::watcher) fn is_process_in_container(process: u32, id: &str) -> bool {
     // A rootless container may have no cgroup, so also search the process's mounts. The container
     // ID always appears in the source path of a mount such as `/etc/hostname`.
     ["cgroup", "mountinfo"].iter().any(|file| {
@@ -308,10 +309,10 @@ pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool 
     })
 }
 
-fn accepts_all(answers: &[ConnectOutcome]) -> bool {
-    answers
+fn all_connections_accepted(outcomes: &[ConnectOutcome]) -> bool {
+    outcomes
         .iter()
-        .all(|answer| *answer == ConnectOutcome::Accepted)
+        .all(|outcome| *outcome == ConnectOutcome::Accepted)
 }
 
 /// The addresses of this host on its bridges.
@@ -339,11 +340,14 @@ mod tests {
             addresses: vec![address.ip()],
             bridged: vec![IpNet::new(address.ip(), 8).unwrap()],
         };
-        let way = target
+        let reachability = target
             .test_reachability(None, &[], Duration::from_secs(30))
             .await;
-        assert_eq!(way.unreachable, [address.port()]);
-        assert_eq!(way.namespace_error, Some(NamespaceError::NoProcess));
-        assert!(way.is_ambiguous);
+        assert_eq!(reachability.unreachable, [address.port()]);
+        assert_eq!(
+            reachability.namespace_error,
+            Some(NamespaceError::NoProcess)
+        );
+        assert!(reachability.is_ambiguous);
     }
 }

@@ -33,14 +33,14 @@ use crate::builtin::{
         scripted_peer::{self, ScriptedPeer},
     },
     link::ProxyStream,
-    upstream::{Upstream, h1_pool::KeepAlive},
+    upstream::{Upstream, h1_pool::KeepAliveTimeout},
 };
 
-const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
+const SERVER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 /// Maximum number of messages that are read from one connection.
 const MESSAGES_MAX: usize = 8;
 /// Requests that the fuzz input is treated as a response to.
-const REQUESTS: [&str; 4] = [
+const SAMPLE_REQUESTS: [&str; 4] = [
     "GET / HTTP/1.1\r\nHost: w\r\n\r\n",
     "GET / HTTP/1.1\r\nHost: w\r\nTE: trailers\r\n\r\n",
     "HEAD / HTTP/1.1\r\nHost: w\r\n\r\n",
@@ -57,7 +57,7 @@ struct ForwardedMessage {
 }
 
 /// Fuzz harness: the proxy's end of a connection, and the scripted peer that sends it the input.
-struct Relay<'a> {
+struct RelayHarness<'a> {
     link: H1Connection,
     wire: ScriptedPeer<'a>,
     text: &'a [u8],
@@ -70,13 +70,13 @@ struct Relay<'a> {
 
 pub(in crate::builtin) async fn run(input: &FuzzInput) {
     let at_once = forward(input, vec![&input.text]).await;
-    let in_pieces = forward(input, input.pieces(&input.text)).await;
+    let in_pieces = forward(input, input.split_into_pieces(&input.text)).await;
     assert_eq!(at_once, in_pieces);
 }
 
 async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage> {
     let (near, far) = scripted_peer::connection();
-    let mut relay = Relay {
+    let mut relay = RelayHarness {
         link: H1Connection::from_new_stream(ProxyStream::Tcp(near)),
         wire: ScriptedPeer::new(&far, pieces),
         text: &input.text,
@@ -86,26 +86,31 @@ async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage>
     };
     let [side, request, idle, _] = input.choices;
     if side % 2 == 0 {
-        relay.requests().await;
+        relay.forward_requests().await;
         return relay.forwarded;
     }
-    let request = REQUESTS[usize::from(request) % REQUESTS.len()];
+    let request = SAMPLE_REQUESTS[usize::from(request) % SAMPLE_REQUESTS.len()];
     let parsed = read_request(request.as_bytes(), &mut Vec::new());
     let (_, request) = parsed.ok().flatten().expect("a valid request");
-    if let Some(keep_alive) = relay.response(&request).await {
+    if let Some(keep_alive) = relay.forward_response(&request).await {
         let idle_time = Duration::from_millis(u64::from(idle).pow(2));
         let has_surplus = relay.wire.sent_bytes > relay.offset;
-        check_pool(relay.link, keep_alive, idle_time, has_surplus);
+        assert_pool_reuse(relay.link, keep_alive, idle_time, has_surplus);
     }
     relay.forwarded
 }
 
 fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<RequestProperties> {
-    request::parse_and_rewrite_head(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
+    request::parse_and_rewrite_head(bytes, b"10.1.2.3", SERVER_ADDRESS, out, |_| ())
 }
 
-fn check_pool(link: H1Connection, keep_alive: KeepAlive, idle_time: Duration, has_surplus: bool) {
-    let (upstream, now) = (Upstream::new(ADDRESS.into()), Instant::now());
+fn assert_pool_reuse(
+    link: H1Connection,
+    keep_alive: KeepAliveTimeout,
+    idle_time: Duration,
+    has_surplus: bool,
+) {
+    let (upstream, now) = (Upstream::new(SERVER_ADDRESS.into()), Instant::now());
     let pool = &upstream.h1_pool;
     link.return_to_pool(keep_alive, now, &upstream);
     let is_reused = pool
@@ -120,18 +125,21 @@ fn check_pool(link: H1Connection, keep_alive: KeepAlive, idle_time: Duration, ha
     }
 }
 
-impl<'a> Relay<'a> {
+impl<'a> RelayHarness<'a> {
     /// Forwards requests until the proxy would close the connection.
-    async fn requests(&mut self) -> Option<()> {
+    async fn forward_requests(&mut self) -> Option<()> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
-            let (head, request) = self.head(|bytes| read_request(bytes, &mut out)).await?;
+            let (head, request) = self
+                .receive_head(|bytes| read_request(bytes, &mut out))
+                .await?;
             if request.rejection.is_some() {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
             let body = BodyRelay::new(BodySender::Client, request.framing, BodyEncoding::Chunks);
-            self.body(&head, MessageKind::Request, body, out).await?;
+            self.relay_and_check_body(&head, MessageKind::Request, body, out)
+                .await?;
             if !request.keeps_alive {
                 break;
             }
@@ -142,20 +150,20 @@ impl<'a> Relay<'a> {
 
     /// Forwards a response and the informational ones before it. Returns `None` if the connection
     /// is not to be reused.
-    async fn response(&mut self, request: &RequestProperties) -> Option<KeepAlive> {
+    async fn forward_response(&mut self, request: &RequestProperties) -> Option<KeepAliveTimeout> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
             let read = |bytes: &[u8]| {
                 response::parse_and_rewrite_head(bytes, request, ClientReuse::Possible, &mut out)
             };
-            let (head, message) = self.head(read).await?;
+            let (head, message) = self.receive_head(read).await?;
             let response = match message {
                 ResponseMessage::Response(response) => response,
                 ResponseMessage::Interim(interim) if interim.is_empty() => continue,
                 ResponseMessage::Interim(interim) => {
                     let body =
                         BodyRelay::new(BodySender::Endpoint, Framing::Empty, BodyEncoding::Plain);
-                    self.body(&head, MessageKind::Bodiless, body, interim)
+                    self.relay_and_check_body(&head, MessageKind::Bodiless, body, interim)
                         .await?;
                     continue;
                 }
@@ -170,7 +178,7 @@ impl<'a> Relay<'a> {
                 Head::read(&out).is_some_and(|sent| sent.is_eof_delimited(kind));
             assert!(!(ends_with_connection && response.keeps_client));
             let body = BodyRelay::new(BodySender::Endpoint, response.framing, response.encoding);
-            self.body(&head, kind, body, out).await?;
+            self.relay_and_check_body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
             assert!(head.allows_keep_alive() && !head.is_eof_delimited(kind));
             return Some(keep_alive);
@@ -180,7 +188,7 @@ impl<'a> Relay<'a> {
 
     /// Receives a head. Returns it as parsed by the reference parser and by `parse`; `None` if it
     /// is invalid or truncated.
-    async fn head<T>(
+    async fn receive_head<T>(
         &mut self,
         mut parse: impl FnMut(&[u8]) -> ParseResult<T>,
     ) -> Option<(Head<'a>, T)> {
@@ -189,7 +197,10 @@ impl<'a> Relay<'a> {
             if let Some(parsed) = from.buffer.parse_head(&mut examined, &mut parse).ok()? {
                 break parsed;
             }
-            let count = self.wire.feed(|cx| from.poll_fill(cx, false)).await;
+            let count = self
+                .wire
+                .feed_until_ready(|cx| from.poll_fill(cx, false))
+                .await;
             count.ok().filter(|count| *count > 0)?;
         };
         let head = Head::read(&self.text[self.offset..]).expect("a complete head");
@@ -200,19 +211,19 @@ impl<'a> Relay<'a> {
 
     /// Relays the body of the received `head`, appending it to the rewritten head in `out`, and
     /// checks the whole message. Returns `None` if the body is truncated.
-    async fn body(
+    async fn relay_and_check_body(
         &mut self,
         head: &Head<'_>,
         kind: MessageKind,
-        mut body: BodyRelay,
+        mut relay_and_check_body: BodyRelay,
         mut out: Vec<u8>,
     ) -> Option<()> {
         let head_bytes = out.len();
         let mut from = reader(&mut self.link, &self.received);
-        while !body.is_finished() {
+        while !relay_and_check_body.is_finished() {
             let advancing = self
                 .wire
-                .feed(|cx| body.poll_advance(cx, &mut from, &mut out));
+                .feed_until_ready(|cx| relay_and_check_body.poll_advance(cx, &mut from, &mut out));
             if advancing.await.is_err() {
                 break;
             }
@@ -223,8 +234,8 @@ impl<'a> Relay<'a> {
         let lines = sent_head.bytes.split(|byte| *byte == b'\n');
         let lines = lines.filter(|line| !line.starts_with(b"date: "));
         let lines = lines.map(<[u8]>::to_vec).collect();
-        let sent = sent_head.body(&out[head_bytes..], kind);
-        if !body.is_finished() {
+        let sent = sent_head.parse_body(&out[head_bytes..], kind);
+        if !relay_and_check_body.is_finished() {
             // If the body has no framing, only a reset can tell the receiver that it is truncated.
             assert!(
                 sent.is_none() || sent_head.is_eof_delimited(kind),
@@ -235,12 +246,12 @@ impl<'a> Relay<'a> {
         }
         let sent = sent.expect("a complete body is forwarded");
         let received = head
-            .body(&self.text[self.offset..], kind)
+            .parse_body(&self.text[self.offset..], kind)
             .expect("a complete body has arrived");
         assert!(sent.is_canonical);
         assert_eq!(head_bytes + sent.length, out.len());
         assert_eq!(sent.data, received.data);
-        assert_eq!(body.data_bytes, received.data.len() as u64);
+        assert_eq!(relay_and_check_body.data_bytes, received.data.len() as u64);
         self.offset += received.length;
         self.assert_consumed();
         let data = Some(sent.data);

@@ -47,14 +47,14 @@ impl<'a> Head<'a> {
                 return Some(Self {
                     bytes: &text[..length],
                     first_line,
-                    fields: fields.map(|line| field(line)).collect(),
+                    fields: fields.map(|line| split_field(line)).collect(),
                 });
             }
         }
         None
     }
 
-    pub(super) fn values(&self, name: &str) -> Vec<&'a [u8]> {
+    pub(super) fn field_values(&self, name: &str) -> Vec<&'a [u8]> {
         let fields = self.fields.iter();
         let named = fields.filter(|field| field.0.eq_ignore_ascii_case(name.as_bytes()));
         named.map(|field| field.1).collect()
@@ -62,19 +62,19 @@ impl<'a> Head<'a> {
 
     /// Returns whether the connection may safely carry another message after this one.
     pub(super) fn allows_keep_alive(&self) -> bool {
-        let lists = self.values("connection");
+        let lists = self.field_values("connection");
         let mut words = lists
             .iter()
             .flat_map(|list| list.split(|byte| *byte == b','));
         let closes = words.any(|word| word.trim_ascii().eq_ignore_ascii_case(b"close"));
-        let is_ambiguous = !self.values("content-length").is_empty()
-            && !self.values("transfer-encoding").is_empty();
+        let is_ambiguous = !self.field_values("content-length").is_empty()
+            && !self.field_values("transfer-encoding").is_empty();
         !closes && !is_ambiguous
     }
 
     /// Returns whether only the end of the connection ends the body.
     pub(super) fn is_eof_delimited(&self, kind: MessageKind) -> bool {
-        let is_absent = |name| self.values(name).is_empty();
+        let is_absent = |name| self.field_values(name).is_empty();
         kind == MessageKind::Response
             && is_absent("content-length")
             && is_absent("transfer-encoding")
@@ -84,39 +84,43 @@ impl<'a> Head<'a> {
     pub(super) fn assert_canonical(&self, kind: MessageKind) {
         let text = self.bytes.escape_ascii();
         let mut lines = self.bytes.split_inclusive(|byte| *byte == b'\n');
-        assert!(lines.next().is_some_and(is_clean_line), "{text}");
+        assert!(lines.next().is_some_and(is_printable_crlf_line), "{text}");
         assert!(lines.all(is_canonical_field), "{text}");
         let (lengths, codings) = (
-            self.values("content-length"),
-            self.values("transfer-encoding"),
+            self.field_values("content-length"),
+            self.field_values("transfer-encoding"),
         );
         assert!(lengths.len() + codings.len() <= 1, "{text}");
         if kind == MessageKind::Request {
             let words = self.first_line.split(u8::is_ascii_whitespace);
             assert_eq!(words.filter(|word| !word.is_empty()).count(), 3, "{text}");
-            assert_eq!(self.values("host").len(), 1, "{text}");
+            assert_eq!(self.field_values("host").len(), 1, "{text}");
         }
     }
 
     /// Parses the body from `rest`, which holds all bytes from the end of the head to EOF. Returns
     /// `None` if the body is incomplete.
-    pub(super) fn body(&self, rest: &[u8], kind: MessageKind) -> Option<Body> {
-        let lengths = self.values("content-length");
-        let length = match (kind, &self.values("transfer-encoding")[..], lengths.last()) {
+    pub(super) fn parse_body(&self, rest: &[u8], kind: MessageKind) -> Option<Body> {
+        let lengths = self.field_values("content-length");
+        let length = match (
+            kind,
+            &self.field_values("transfer-encoding")[..],
+            lengths.last(),
+        ) {
             (MessageKind::Bodiless, ..) | (MessageKind::Request, [], None) => 0,
             (MessageKind::Response, [], None) => rest.len(),
             (_, [], Some(last)) => {
-                let length = number(last, 10)?;
+                let length = parse_number(last, 10)?;
                 assert!(
                     lengths
                         .iter()
-                        .all(|other| number(other, 10) == Some(length))
+                        .all(|other| parse_number(other, 10) == Some(length))
                 );
                 length
             }
             (_, codings, _) => {
                 assert!(matches!(codings, [only] if only.eq_ignore_ascii_case(b"chunked")));
-                return chunks(rest);
+                return parse_chunked_body(rest);
             }
         };
         Some(Body {
@@ -127,12 +131,12 @@ impl<'a> Head<'a> {
     }
 }
 
-fn chunks(text: &[u8]) -> Option<Body> {
+fn parse_chunked_body(text: &[u8]) -> Option<Body> {
     let (mut rest, mut data, mut is_canonical) = (text, Vec::new(), true);
     loop {
         let line = take_line(&mut rest)?;
         let digits = line.split(|byte| !byte.is_ascii_hexdigit()).next()?;
-        let size = number(digits, 16)?;
+        let size = parse_number(digits, 16)?;
         is_canonical &= line == format!("{size:x}\r\n").as_bytes();
         if size == 0 {
             break;
@@ -143,7 +147,10 @@ fn chunks(text: &[u8]) -> Option<Body> {
     }
     loop {
         let line = take_line(&mut rest)?;
-        let is_framing = matches!(field(line).0, b"content-length" | b"transfer-encoding");
+        let is_framing = matches!(
+            split_field(line).0,
+            b"content-length" | b"transfer-encoding"
+        );
         is_canonical &= is_canonical_field(line) && !is_framing;
         if matches!(line, b"\n" | b"\r\n") {
             let length = text.len() - rest.len();
@@ -163,7 +170,7 @@ fn take_line<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Splits a header line into its name and value.
-fn field(line: &[u8]) -> (&[u8], &[u8]) {
+fn split_field(line: &[u8]) -> (&[u8], &[u8]) {
     let mut parts = line.splitn(2, |byte| *byte == b':').map(<[u8]>::trim_ascii);
     (
         parts.next().unwrap_or_default(),
@@ -171,14 +178,14 @@ fn field(line: &[u8]) -> (&[u8], &[u8]) {
     )
 }
 
-fn number(digits: &[u8], radix: u32) -> Option<usize> {
+fn parse_number(digits: &[u8], radix: u32) -> Option<usize> {
     let is_plain = digits.iter().all(u8::is_ascii_hexdigit);
     let digits = str::from_utf8(digits).ok().filter(|_| is_plain)?;
     usize::from_str_radix(digits, radix).ok()
 }
 
 /// Returns whether a line ends with CR LF, and has no other control character than tabs.
-fn is_clean_line(line: &[u8]) -> bool {
+fn is_printable_crlf_line(line: &[u8]) -> bool {
     let is_text = |byte: &u8| *byte == b'\t' || !byte.is_ascii_control();
     line.strip_suffix(b"\r\n")
         .is_some_and(|line| line.iter().all(is_text))
@@ -191,5 +198,5 @@ fn is_canonical_field(line: &[u8]) -> bool {
         |byte: &&u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9') || b"!#$%&'*+-.^_`|~".contains(byte);
     let name_bytes = line.iter().take_while(is_in_name).count();
     let is_field = name_bytes > 0 && line[name_bytes..].starts_with(b": ");
-    line == b"\r\n" || (is_field && is_clean_line(line))
+    line == b"\r\n" || (is_field && is_printable_crlf_line(line))
 }

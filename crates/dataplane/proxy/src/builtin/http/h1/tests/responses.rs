@@ -46,11 +46,11 @@ fn verdict(text: &str, request: &RequestProperties) -> String {
         ["\r\ncontent-length:", "\r\ntransfer-encoding:"].map(|name| out.matches(name).count());
     assert!(framings[0] + framings[1] <= 1, "{out}");
     // A body without a length is sent in chunks.
-    let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEnd);
+    let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEof);
     let is_chunked = first.encoding != BodyEncoding::Plain;
     assert_eq!(is_chunked, is_open);
     let framing = match first.framing {
-        Framing::UntilEnd => Framing::Chunked,
+        Framing::UntilEof => Framing::Chunked,
         framing => framing,
     };
     assert_eq!(response(&out, request).0.framing, framing, "{out}");
