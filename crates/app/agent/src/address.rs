@@ -59,7 +59,7 @@ pub(super) fn gossip_bind_address(config: &Config, advertised: &AdvertisedAddres
     bind
 }
 
-/// Publishes the advertised address and the rule that chose it in the cluster status.
+/// Updates the cluster status with the advertised address, and with the rule that chose it.
 pub(super) fn publish_address(
     status_tx: &watch::Sender<ClusterStatus>,
     advertised: &AdvertisedAddress,
@@ -72,7 +72,7 @@ pub(super) fn publish_address(
 }
 
 impl Agent {
-    /// Announces a new address when the network changes.
+    /// Starts the task that watches the network, and advertises a new address when necessary.
     pub(super) fn start_address_monitor(
         &self,
         mut selector: AddressSelector,

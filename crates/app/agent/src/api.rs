@@ -204,8 +204,9 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        // Reject API clients with public addresses only if `sidecar join` or `invite` has stored a
-        // join line. Hosts configured through variables stay open, as scripts may rely on that.
+        // Close the API to public addresses only if `sidecar join` or `sidecar invite` has stored a
+        // join line. On a host that is configured through environment variables, the API stays
+        // open, because scripts may rely on it.
         AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
             .with_closed_to_public(self.config.has_stored_line)
     }
@@ -217,8 +218,8 @@ impl Agent {
         Some(tls)
     }
 
-    /// Serves the API. Cancels `api_logged` after logging the URL of the page, or the reason why
-    /// the port cannot be bound yet.
+    /// Starts the task that serves the API. The task cancels `api_logged` once it has logged either
+    /// the web UI's URL or the reason why the port cannot be bound yet.
     fn start_http(&self, api: Api, api_logged: CancellationToken) {
         self.spawn(http::poll_status(api.clone()));
         let (address, entrance) = (self.config.http_bind, self.api_loopback_alias().address);
@@ -232,9 +233,9 @@ impl Agent {
             let mut listeners = vec![listener];
             match TcpListener::bind(entrance).await {
                 Ok(listener) => listeners.push(listener),
-                // This bind is expected to fail if the first listener is bound to all addresses. If
-                // it fails for another reason, the data planes' connections to the API are refused,
-                // and they report that.
+                // Binding the API's loopback alias is expected to fail if the first listener is
+                // bound to all addresses. Other failures need no warning either: the data planes'
+                // connections to the API are then refused, and the data planes report that.
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
             let beacon = api_beacon::publish(address);

@@ -1,5 +1,5 @@
 //! Rewrites the routes for the data planes (the proxies), so that routes and tunnels to this
-//! agent's API point to a [separate loopback address](net::api_loopback_alias).
+//! agent's API point to a [separate loopback address](net::api_alias).
 //!
 //! The API trusts local clients more than remote ones. The separate address ensures that a client
 //! arriving through a proxy never looks local. DNS and API responses keep the announced address.
@@ -18,8 +18,8 @@ impl Agent {
         ApiAlias::new(self.config.http_bind, self.config.gossip_bind.port())
     }
 
-    /// Starts the task that copies each view for the data planes, with the API's address replaced
-    /// by its loopback alias.
+    /// Starts the task that rewrites each view (the catalog with its routes) for the data planes.
+    /// In the rewritten routes, the address of this agent's API is replaced by its loopback alias.
     pub(super) fn start_api_route_rewriter(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
@@ -50,7 +50,8 @@ impl Agent {
 /// planes.
 fn routes_with_api_alias(routes: &Routes, api_alias: ApiAlias) -> Routes {
     let is_api = api_alias.api_matcher(routes.host);
-    // An address inside a container's network namespace is never the API's, whatever it looks like.
+    // Never rewrite an address that lies in a container's own network namespace. Even if it equals
+    // the API's address, it refers to that container.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();

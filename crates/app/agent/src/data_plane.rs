@@ -60,8 +60,8 @@ impl Agent {
         }
         let stand_ins = state_directory.map(|directory| directory.join(STAND_INS_DIR));
         if let Some(directory) = &stand_ins {
-            // Create the directory now, or Docker would create it owned by root. Errors are left to
-            // the proxy, which may start later and reports them.
+            // Create the directory now, because Docker would otherwise create it with root as its
+            // owner. Ignore errors: the proxy reports them when it starts, which may be later.
             let _ = std::fs::create_dir(directory);
         }
         if self.needs_builtin_proxy() {
@@ -211,8 +211,9 @@ impl Agent {
         plane
     }
 
-    /// Takes over from the proxies of a previous agent that had other settings. They keep serving
-    /// until this agent has routes. Cancels `proxy_ready` once the new proxies serve.
+    /// Starts the task that replaces the proxies left by a previous agent with different settings.
+    /// The old proxies keep serving until this agent has routes. The task cancels `proxy_ready`
+    /// once the new proxies serve.
     fn start_proxy_takeover(
         &self,
         planes: PlaneRunner,
@@ -242,8 +243,9 @@ impl Agent {
         self.spawn(proxy_takeover.run(predecessor));
     }
 
-    /// Returns the address on which to serve services, adding it to this host if necessary. Never
-    /// adds a seed's address, which would make the seed unreachable from here.
+    /// Returns the IP address at which to serve the services, and adds it to this host if
+    /// necessary. A seed's address is never added, because this host could then no longer reach
+    /// that seed.
     fn choose_bind_address(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let wanted = self.config.loopback_fallback(wanted).unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();

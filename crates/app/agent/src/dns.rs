@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use super::Agent;
 
 impl Agent {
-    /// Starts the DNS server. It resolves the names of services to `services`, the address of the
-    /// data plane.
+    /// Starts the DNS server. It resolves every service name to the IP address `services`, at which
+    /// the data plane listens.
     pub(super) fn start_dns(
         &self,
         services: Option<IpAddr>,

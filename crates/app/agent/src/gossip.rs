@@ -27,8 +27,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
 
-/// Capacity of the queue of incoming connections from other agents. Gossip admits no more at a
-/// time.
+/// Capacity of the queue of incoming connections from other agents. The gossip node never admits
+/// more than this many at a time.
 const AGENT_CONNECTION_QUEUE_DEPTH: usize = 256;
 
 /// The running gossip node, before its events are handed to the catalog writer.
@@ -37,7 +37,8 @@ pub(super) struct Gossip {
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) suspend_detector: Arc<SuspendDetector>,
     /// The result of checking whether this machine is a clone of a host that holds a stateful
-    /// service's data. It includes this host's name and address, to send to other hosts.
+    /// service's data. The value doubles as the query sent to other hosts, so it includes this
+    /// host's name and address.
     pub(super) clone_check: MachineCopyQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
@@ -186,8 +187,9 @@ impl Agent {
         })
     }
 
-    /// Starts probing whether other hosts can reach this one, and fetching changes from them while
-    /// they cannot. Returns a channel that tells whether the catalog is current.
+    /// Starts the tasks that test whether other hosts can reach this one. While they cannot, the
+    /// tasks fetch catalog changes from those hosts instead. Returns a channel that says whether
+    /// the catalog is up to date.
     pub(super) fn start_reachability_probes(
         &self,
         gossip: &memberlist::Handle,

@@ -12,8 +12,8 @@ use traffic::HostTraffic;
 use super::Agent;
 
 impl Agent {
-    /// Starts the server for guests (non-member machines), if this agent has a join line and thus a
-    /// key store.
+    /// Starts the server for guests (machines that use services without being members). The server
+    /// needs the key store, which exists only if the agent was started with a join line.
     pub(super) fn start_guest_server(
         &self,
         keys: Option<Arc<KeyStore>>,

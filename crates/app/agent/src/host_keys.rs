@@ -34,8 +34,8 @@ use tokio::{
 
 use super::Agent;
 
-/// Interval between checks for guests whose invitation has expired. The proxy rejects such guests
-/// by itself, but keeps their tunnel targets until this check.
+/// Interval between checks for guests whose invitation has expired. The proxy rejects an expired
+/// guest at once by itself. The check only removes the guest's tunnel targets from the proxy.
 const GUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// This host's key pair and gossip key store. Exists only if gossip has a key.
@@ -47,8 +47,9 @@ pub(super) struct HostKeys {
 }
 
 impl Agent {
-    /// Loads the keys, and passes the host's key pair to the proxy. Returns `None` without a gossip
-    /// key, since no peer could then trust a key pair.
+    /// Loads the gossip keys and this host's key pair, and passes the key pair to the proxy.
+    /// Returns `None` if there is no gossip key, because peers need one in order to trust a key
+    /// pair.
     pub(super) async fn open_keys(
         &self,
         directory: StateDirectory,
@@ -85,8 +86,9 @@ impl Agent {
         Ok(Some(keys))
     }
 
-    /// Publishes the expelled hosts and the guests now, so that the first routes have them, and
-    /// after each change.
+    /// Publishes the expelled hosts and the valid guests now, and starts a task that publishes them
+    /// again after each change. The first publication is synchronous, so that the first routes
+    /// already include them.
     fn publish_trust(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
         publish_trust(&trust_rx.borrow_and_update(), &host_tx);

@@ -9,8 +9,9 @@ const HOSTNAME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Host names that mean "no name set", as after the loss of a DHCP lease.
 const PLACEHOLDER_HOSTNAMES: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"];
 
-/// Waits until a changed host name yields a valid configuration whose node name differs from
-/// `name`, and returns that configuration.
+/// Waits until the machine's host name changes so that the agent's node name is no longer `name`.
+/// Returns the new configuration from `resolve`. A change that yields no valid configuration is
+/// ignored.
 pub(super) async fn wait_for_rename(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
     let mut seen = name.clone();
     loop {

@@ -17,16 +17,17 @@ use std::{
 use ::net::agent_port::AgentPort;
 use problem::Problem;
 
-/// Locks the port until the returned socket is dropped; `None` if the system refuses abstract
-/// sockets. The socket carries no data.
+/// Locks the gossip port by binding an abstract Unix socket that is named after it. The socket
+/// carries no data, and the lock lasts until it is dropped. Returns `None` if the system does not
+/// allow abstract sockets.
 pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> {
     let name = format!("sidecar-agent-{}", gossip.port());
     let socket = net::SocketAddr::from_abstract_name(name)
         .and_then(|address| UnixDatagram::bind_addr(&address));
     match socket {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            // The agent that holds the lock may have bound this port on another address, so also
-            // search for it at the wildcard address.
+            // Look up the port's owner at the wildcard address too, because the agent that holds
+            // the lock may have bound the port on a different address.
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
             let port = AgentPort::Gossip;
             let owner = port

@@ -72,7 +72,7 @@ pub(super) struct PendingJoinLine {
 
 /// The result of validating a join request.
 enum JoinDecision {
-    /// This host is already in the join line's cluster.
+    /// Nothing has to change: this host is already in the requested cluster.
     Keep,
     /// The agent should store this join line and restart with it. The `TrialJoinSuccess` shows that
     /// the new cluster has admitted this host. It is `None` if this host stays in its current
@@ -116,7 +116,7 @@ impl JoinRequestHandler {
                 Ok((joined, new_line)) => (Ok(joined), new_line),
                 Err(problem) => (Err(problem), None),
             };
-            // The client may have been interrupted.
+            // Ignore a failure to reply: the client may have disconnected.
             let _ = reply_tx.send(reply);
             if let Some(new_line) = new_line {
                 info!(
@@ -191,9 +191,11 @@ impl JoinRequestHandler {
         address: Option<IpAddr>,
     ) -> Result<JoinDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
-        // A host that is its own seed advertises that seed's address. So list this host as a seed
-        // only if it should advertise a different `address`. It needs no other seeds, because it
-        // remembers the hosts that join it.
+        // The new join line normally lists no seeds: this host remembers the hosts that join it.
+        //
+        // The exception is when this host should advertise a different `address`. That address then
+        // becomes the only seed, because a host that finds one of its own addresses among its seeds
+        // advertises that address.
         let address = address
             .filter(|ip| *ip != agent.advertised_ip() && bind_address::host_has_address(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -218,8 +220,8 @@ impl JoinRequestHandler {
         ))
     }
 
-    /// Whether this host started its cluster with `sidecar invite`, which stored `token`, and no
-    /// other host has joined since.
+    /// Returns whether this host started a new cluster with `sidecar invite`, and no other host has
+    /// joined since. `token` is the join line that this host currently uses.
     async fn is_only_host_of_new_cluster(&self, agent: &Agent, token: &JoinToken) -> bool {
         agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
@@ -361,7 +363,7 @@ impl JoinRequestHandler {
         is_own_address(address, agent.advertised_ip(), self.gossip.local_addr())
     }
 
-    /// Returns the names of the other hosts of this host's cluster, including those that are down
+    /// Returns the names of all other hosts in the current cluster, including those that are down
     /// and may return.
     async fn known_peers(&self, agent: &Agent) -> Vec<String> {
         let live = self.gossip.members().into_iter().map(|member| member.name);

@@ -1,6 +1,8 @@
-//! The result of this host's attempts to join, for readiness, the log and the service manager.
+//! The result of this host's attempts to join its cluster. It affects readiness, and is shown in
+//! the log and reported to systemd.
 //!
-//! Only a rejection or an expulsion makes the agent not ready.
+//! Failing to join makes the agent not ready only if the cluster has rejected or expelled this
+//! host.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use tokio::sync::watch;
 
 use super::Agent;
 
-/// Relation of this host to the cluster that its settings name.
+/// Whether this host has joined the cluster that its settings name, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinState {
     /// The cluster has other members.
@@ -20,7 +22,8 @@ pub(super) enum JoinState {
     First,
     /// This host has lost its peers, or its seeds do not respond. They may just be down.
     Alone,
-    /// This host has had no peer since it started, and a seed or its inviter rejects it.
+    /// This host has had no peer since it started, and it was rejected by a seed or by the host
+    /// that invited it.
     Refused,
     /// This host has learned that it was expelled.
     Expelled,
@@ -40,8 +43,8 @@ impl JoinState {
             (Some(NotMemberError::Expelled), _) => Self::Expelled,
             (Some(NotMemberError::NotAdmitted), _) => Self::Refused,
             (None, PeerState::Present) => Self::Joined,
-            // A host that once had peers is alone, not refused, even if a seed refuses it: another
-            // machine may have taken that seed's address.
+            // A host that once had peers counts as `Alone` even if a seed refuses it. The refusal
+            // may come from another machine that has taken over the seed's address.
             (None, PeerState::Lost) => Self::Alone,
             (None, PeerState::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
             (None, PeerState::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,

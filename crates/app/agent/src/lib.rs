@@ -74,7 +74,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for all tasks to stop at shutdown; longer than the drain deadline of the proxy.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// State that all components share, and the means to stop them.
+/// The state that all of the agent's components share, including the tokens and task trackers that
+/// stop them.
 struct Agent {
     config: Config,
     version: Version<'static>,
@@ -84,8 +85,8 @@ struct Agent {
     host_tx: watch::Sender<LocalHost>,
     /// The job containers of this host's Compose projects.
     jobs_tx: watch::Sender<Jobs>,
-    /// Advertised address at the start; unspecified if there was none. A loopback address means
-    /// that all hosts share one machine.
+    /// The address that the agent advertised when it started, or the unspecified address if it had
+    /// none. A loopback address means that all hosts of the cluster run on this machine.
     initial_advertised_ip: IpAddr,
     resolver: Resolver,
     statuses: ComponentStatuses,
@@ -95,7 +96,7 @@ struct Agent {
     /// Tasks that end when gossip stops, after all other tasks.
     gossip_tasks: TaskTracker,
     shutdown: CancellationToken,
-    /// Cancelled when the proxy serves the first routes, or has logged why it does not.
+    /// Cancelled once the proxy serves its first routes, or has logged why it cannot.
     proxy_ready: CancellationToken,
     /// Cancelled when this host is about to shut down.
     withdrawal: CancellationToken,
@@ -121,8 +122,8 @@ struct RunningAgent {
     commands_tx: mpsc::Sender<WriterCommand>,
 }
 
-/// Runs the agent until one of `signals` ends it. After a change of the host's name or join line,
-/// it starts again with the configuration that `flags` resolve to then.
+/// Runs the agent until one of `signals` stops it. If the host's name or join line changes, the
+/// agent resolves its configuration from `flags` again and restarts.
 ///
 /// # Errors
 /// If gossip cannot start: its port is in use, or its keys or metadata are invalid.
@@ -151,8 +152,9 @@ async fn run_until_reconfigured(
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config, version);
-    // The gossip port is locked before the directories and released after them. So an agent that
-    // gets this lock never finds the directories still locked by the previous agent.
+    // Lock the gossip port before the directories, so that its lock is released after theirs. A new
+    // agent that gets the port's lock then never finds the directories still locked by the previous
+    // agent.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
@@ -280,7 +282,8 @@ impl Agent {
             .start_problem_collector(stored.directory.clone(), &gossip, &views_rx)
             .await;
         self.start_webhooks(changes.clone(), &views_rx, listeners_rx);
-        // Subscribe before the writer makes the first change.
+        // Subscribe to the journal of changes before the catalog writer starts, so that no change
+        // is missed.
         let cursor = Cursor::new(&changes);
         let outputs = (views_tx, changes, members);
         let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
@@ -351,7 +354,7 @@ impl Agent {
         Ok((running, join_commands))
     }
 
-    /// Starts a task that ends with the agent at the latest.
+    /// Spawns a task that is cancelled when the agent shuts down.
     fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, async move {
@@ -365,11 +368,11 @@ impl Agent {
         handler: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
         let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
-        // Cancel at shutdown, because no timer may outlive the runtime.
+        // Cancel the handler at shutdown, because its timers must not outlive the Tokio runtime.
         move |query| runtime.block_on(shutdown.run_until_cancelled(handler(query)))?
     }
 
-    /// Reports a problem that lasts as long as the agent.
+    /// Reports a problem that stays active until the agent stops.
     fn report_permanent_problem(&self, problem: Problem) {
         self.spawn(async move {
             let mut reporter = Reporter::default();

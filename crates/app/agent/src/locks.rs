@@ -19,7 +19,8 @@ mod socket;
 const LOCK_REQUEST_QUEUE_DEPTH: usize = 256;
 
 impl Agent {
-    /// Starts the lock tasks, and returns the sender for lock requests.
+    /// Starts the tasks that acquire and grant cluster-wide locks for jobs and deploys. Returns the
+    /// channel on which to request a lock.
     pub(super) async fn start_locks(
         &self,
         directory: StateDirectory,

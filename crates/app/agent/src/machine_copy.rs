@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use super::{Agent, stored_state::StoredState};
 
 impl Agent {
-    /// Checks whether this machine is a clone of another host, as far as that can be known before
-    /// joining, and returns the result. Also starts responding to other hosts' clone checks.
+    /// Checks whether this machine is a clone of another host, and returns the preliminary result.
+    /// It uses only what is known before this host joins the cluster. Also starts responding to
+    /// other hosts' clone checks.
     pub(super) async fn start_clone_check(
         &self,
         gossip: &Handle,
@@ -73,8 +74,8 @@ impl Agent {
     }
 }
 
-/// Returns the gossip address of the host from which this machine may have been cloned. A clone has
-/// the original's settings, and so the same port.
+/// Returns the gossip address of the host from which this machine may have been cloned. The port is
+/// this machine's own gossip port, because a clone has the same settings as its original.
 fn original_gossip_address(gossip: &Handle, stored: &StoredState) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         stored.homes.origin.former_address?,

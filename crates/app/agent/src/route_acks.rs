@@ -1,4 +1,5 @@
-//! Derives readiness, and route confirmations for other hosts, from the data planes' reports.
+//! Tracks which routes the data planes have applied. The result decides whether the agent is ready,
+//! and lets it confirm to other hosts that it routes to their instances.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,14 +13,16 @@ use tokio::{
 
 use super::Agent;
 
-/// Timeout for a data plane to apply new routes, after which the agent is not ready. HAProxy takes
-/// up to 20 s to reload thousands of services.
+/// How long a data plane may take to apply new routes before the agent reports that it is not
+/// ready. The limit is generous because HAProxy takes up to 20 s to reload thousands of services.
 const ROUTE_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Agent {
     /// Starts the task that tells the catalog writer which catalog version the data plane has
-    /// applied. The writer needs that to confirm to other hosts that this host routes to their
-    /// instances. Returns a channel that tells whether the data plane applies new routes in time.
+    /// applied. The writer needs this version to confirm to another host that its instances are
+    /// routed here.
+    ///
+    /// Returns a channel that says whether the data plane applies new routes in time.
     pub(super) fn start_route_acks(
         &self,
         planes: &PlaneRunner,
@@ -43,9 +46,9 @@ async fn report_applied_routes(
     planes.ports_released.cancelled().await;
     let mut reports_rx = planes.reports.subscribe();
     loop {
-        // Wait until the data plane has applied this view before looking at a newer one. If the
-        // catalog changes constantly, the data plane never reaches the newest view, so waiting for
-        // that would never end.
+        // Wait until the data plane has applied this view before moving on to a newer one. Always
+        // waiting for the newest view might never end, because the data plane cannot catch up with
+        // a catalog that changes constantly.
         let view = planes.views_rx.borrow_and_update().clone();
         let deadline = Instant::now() + ROUTE_APPLY_TIMEOUT;
         let mut served = planes.reports.served_routes();
@@ -67,7 +70,8 @@ async fn report_applied_routes(
     }
 }
 
-/// Returns the state to report when the data planes serve the routes of a view.
+/// Builds the report that tells the catalog writer that the data planes have applied the routes of
+/// `view`. It includes the ports and instances that they do not serve.
 fn applied_routes_state(view: &View, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;

@@ -16,8 +16,8 @@ use tracing::info;
 
 use super::Agent;
 
-/// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is
-/// full.
+/// Capacity of the queues from discovery to the health checker, and from there to the catalog
+/// writer. Senders wait while a queue is full.
 const EVENT_QUEUE_DEPTH: usize = 1024;
 
 impl Agent {

@@ -20,9 +20,11 @@ const STAND_IN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services that a problem report names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
-/// Periodically checks that this host's containers can reach the services that they call by name,
-/// for example that each stand-in is connected to the proxy. Reports the faults that two
-/// consecutive checks find. Does not poll on a host that has nothing to check.
+/// Periodically checks that this host's containers can reach the services that they call by name.
+/// For example, each stand-in must be connected to the proxy.
+///
+/// A fault is reported only if two consecutive checks find it. The checks pause while the host has
+/// nothing to check.
 pub(super) async fn watch_name_routing_faults(
     mut host_rx: watch::Receiver<LocalHost>,
     planes: PlaneRunner,
@@ -68,9 +70,9 @@ fn find_name_routing_faults(
         BTreeSet::from_iter(stand_ins.map(|name| (NameRoutingFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
-    // Report only services that have a route, for two reasons. The proxy may not start until it has
-    // its first route. And a stand-in without a route may belong to a `sidecar connect` guest of
-    // another cluster.
+    // Report a fault only for a service that has a route. Without a route, an unconnected stand-in
+    // can be normal for two reasons. The proxy may not start until it has its first route. And the
+    // stand-in may belong to a `sidecar connect` guest of another cluster.
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {

@@ -21,8 +21,8 @@ use tracing::info;
 
 use super::{Agent, join_state::JoinState};
 
-/// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left
-/// out, as secrets are not logged.
+/// The settings on which two hosts must agree in order to gossip with each other.
+/// `SIDECAR_GOSSIP_KEY` must match too, but is not listed because secrets are not logged.
 const CLUSTER_WIDE_SETTINGS: [&str; 6] = [
     variables::CLUSTER_NAME.name(),
     variables::GOSSIP_KEY_FILE.name(),
@@ -32,7 +32,8 @@ const CLUSTER_WIDE_SETTINGS: [&str; 6] = [
     variables::GOSSIP_DELEGATE_VERSIONS.name(),
 ];
 
-/// Logs the version and the changed settings, before any socket is opened.
+/// Logs the agent's version and the settings that differ from their defaults. Called before any
+/// socket is opened.
 pub(super) fn log_settings(config: &Config, version: Version<'_>) {
     info!(
         host = config.node_name,
@@ -64,9 +65,9 @@ pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Ha
 }
 
 impl Agent {
-    /// Starts the task that finishes the start-up log. Once this host has routes and the API has
-    /// logged its address (`api_logged`), it logs how to add another host. When the start-up is
-    /// complete, it logs `ready`.
+    /// Starts the task that writes the last two messages of the start-up log. The first says how to
+    /// add another host. It is logged once this host has routes and the API has logged its address
+    /// (`api_logged`). The second is `ready`, logged when start-up is complete.
     pub(super) fn start_startup_log(
         &self,
         api_logged: CancellationToken,
@@ -83,7 +84,7 @@ impl Agent {
             if let Some(join_advice) = join_advice {
                 info!("{join_advice}");
             }
-            // Fails only when the agent stops.
+            // Waiting fails only if the agent stops before it is ready.
             if ready_rx.wait_for(Vec::is_empty).await.is_ok() {
                 log_ready(&views_rx.borrow().catalog.clone(), *join_state_rx.borrow());
             }
@@ -107,8 +108,11 @@ fn log_ready(snapshot: &Snapshot, state: JoinState) {
     );
 }
 
-/// Returns how to join another host to this one: by a join line, unless this host has its own
-/// settings for seeds or keys. `None` if other hosts cannot reach this one.
+/// Returns instructions for adding another host to this host's cluster, or `None` if other hosts
+/// cannot reach this one.
+///
+/// The instructions normally use an invitation. If this host's seeds or keys are configured through
+/// variables instead of a join line, they list the variables to set.
 fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
     if advertised.is_loopback() {
         return None;

@@ -31,8 +31,11 @@ pub(super) struct StoredState {
     pub(super) homes: StoredHomes,
 }
 
-/// Locks the directories of a non-root agent until the returned files are dropped. The returned
-/// configuration omits directories that cannot be locked, and any join line stored in them.
+/// Locks the directories of an agent that does not run as root. The locks last until the returned
+/// files are dropped.
+///
+/// If a directory cannot be locked, the returned configuration omits that directory and any join
+/// line stored in it.
 pub(super) fn lock_user_directories(
     mut config: Config,
     flags: &AgentFlags,

@@ -18,8 +18,11 @@ use tracing::warn;
 
 use super::join_state::JoinState;
 
-/// Sends systemd `READY` after `proxy_ready`, a status line with the join state and the steps that
-/// `/ready` waits for, and watchdog pings while the writer behind `commands_tx` responds.
+/// Sends these notifications to systemd:
+///
+/// - `READY`, once `proxy_ready` is cancelled.
+/// - A status line with the join state and the start-up steps that `/ready` still waits for.
+/// - Watchdog pings, as long as the catalog writer responds on `commands_tx`.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     pending_rx: watch::Receiver<Vec<&'static str>>,
@@ -43,7 +46,7 @@ pub(super) async fn run(
 
 /// Reports that the agent is stopping after a signal.
 pub(super) fn notify_stopping() {
-    // On failure, systemd still notices that the process exits.
+    // Ignore a failure to notify: systemd notices anyway when the process exits.
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
 }
 
@@ -80,7 +83,7 @@ async fn notify_watchdog(commands_tx: mpsc::Sender<WriterCommand>) -> io::Result
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return Ok(());
     };
-    // Half of the watchdog timeout, as systemd recommends.
+    // Ping at half of the watchdog timeout, as systemd recommends.
     let mut interval = tokio::time::interval(limit / 2);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -24,7 +24,8 @@ impl Agent {
         views_rx: &watch::Receiver<Arc<View>>,
         connections_tx: mpsc::Sender<AppConnection>,
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
-        // The proxy worker process of an earlier agent may still hold the port.
+        // The proxy worker process of an earlier agent may still hold the gossip port, so take the
+        // port back from it.
         #[cfg(target_os = "linux")]
         let (port, inherited) = drivers::worker::GossipPort::reclaim_from_worker(config.bind).await;
         #[cfg(not(target_os = "linux"))]
@@ -53,7 +54,8 @@ impl Agent {
         Ok((gossip, events_rx))
     }
 
-    /// Publishes the tunnel keys now, so that the first routes have them, and after each change.
+    /// Publishes the tunnel keys now and again after each change of the gossip keys. The first
+    /// publication is synchronous, so that the first routes already have the keys.
     fn publish_tunnel_keys(&self, gossip: Handle) {
         // Subscribe before the keys are read, so that no change is missed.
         let mut changed_rx = gossip.keys_changed();

@@ -18,21 +18,23 @@ use tracing::{info, warn};
 use super::Agent;
 
 /// How long a host that is shutting down waits for other hosts to stop routing to its instances,
-/// and for open connections to close. Connections get the same time when an agent leaves the
-/// cluster.
+/// and for open connections to close. It matches the time that open connections get when an agent
+/// leaves the cluster.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the unit's runtime directory whose creation lets the shutdown continue.
 const WITHDRAWN_MARKER_FILE: &str = "withdrawn";
 
 impl Agent {
-    /// Starts the task that waits after SIGUSR2 until clients have moved off this host's instances,
-    /// and then creates the file that lets the shutdown continue.
+    /// Starts the task that handles SIGUSR2. After the signal, the task waits until clients have
+    /// moved off this host's instances. It then creates the marker file that lets the host's
+    /// shutdown continue.
     pub(super) fn start_shutdown_withdrawal(&self, api: Api) {
         let directory = env::var_os("RUNTIME_DIRECTORY");
         let file = directory.map(|directory| Path::new(&directory).join(WITHDRAWN_MARKER_FILE));
         if let Some(file) = &file {
-            // Remove a leftover marker file. There is one only if the previous agent withdrew its
-            // instances and the host has not rebooted since, so an error here is normal.
+            // Remove a leftover marker file. Usually there is none, so errors are ignored. The file
+            // exists only if the previous agent withdrew its instances and the host has not
+            // rebooted since.
             let _ = fs::remove_file(file);
         }
         let withdrawal = self.withdrawal.clone();

@@ -31,7 +31,7 @@ type WriterOutputs = (
     SharedJournal<MemberChange>,
 );
 
-/// Channels to the running writer.
+/// Channels to the running catalog writer, the only task that changes the catalog.
 pub(super) struct WriterHandle {
     pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,

@@ -30,7 +30,7 @@ pub const TOKEN_FORMAT_TEXT: &str =
 /// Where the API tokens come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
-    /// No tokens: no client on another host may change anything.
+    /// No tokens are configured, so clients on other hosts cannot change anything.
     None,
     /// Tokens from the configuration itself; they never change.
     Given(ApiTokens),
@@ -70,8 +70,8 @@ impl ApiTokens {
         self.0.is_empty()
     }
 
-    /// Returns `true` if the given token is valid. The comparison takes constant time and reveals
-    /// only the length of a token.
+    /// Returns `true` if `given` is one of the valid tokens. The comparison runs in constant time,
+    /// so its timing can reveal only a token's length.
     pub fn accepts(&self, given: &[u8]) -> bool {
         let same = |token: &Zeroizing<String>| token.as_bytes().ct_eq(given);
         let all = self.0.iter().map(same);

@@ -21,7 +21,7 @@ pub(crate) enum Audience {
 }
 
 impl Audience {
-    /// Returns a check as this audience may see it.
+    /// Returns the status of a health check, redacted as far as this kind of client requires.
     pub(crate) fn redact_check(self, check: &CheckStatus) -> CheckStatus {
         if self == Self::Operator {
             return check.clone();
@@ -56,7 +56,7 @@ impl Audience {
         }
     }
 
-    /// Returns a problem as this audience may see it.
+    /// Returns `problem`, redacted as far as this kind of client requires.
     pub(crate) fn redact_problem(self, problem: Problem) -> Problem {
         let (Self::Anonymous, Some(headline)) = (self, &problem.headline) else {
             return problem;

@@ -18,8 +18,8 @@ pub fn format_age(then: &str, now: &str) -> String {
     format_duration(Duration::from_secs(seconds.unsigned_abs()))
 }
 
-/// Formats a duration, rounded down, in the largest unit that fits into it at least twice: `90 s`,
-/// `2 min`, `47 h`.
+/// Formats a duration as a whole number, rounded down: `90 s`, `2 min`, `47 h`. It uses the largest
+/// unit in which that number is at least 2.
 pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {

@@ -23,8 +23,8 @@ use std::io::Write as _;
 use flate2::{Compression, write::GzEncoder};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
-    // Use the fastest level: documents shrink to a tenth at any level, and the highest takes ten
-    // times as long.
+    // Use the fastest compression level. The API's documents shrink to about a tenth at any level,
+    // and the highest level takes ten times as long.
     let mut encoder = GzEncoder::new(Vec::with_capacity(plain.len() / 8), Compression::fast());
     let compressed = encoder.write_all(plain).and_then(|()| encoder.finish());
     compressed.expect("invariant: writing to a Vec cannot fail")

@@ -66,8 +66,10 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     }
 }
 
-/// Returns the loopback address to use for each port of a healthy local instance, if this host
-/// reaches that port at the loopback address that its own name resolves to.
+/// Returns the loopback address for each port that a local client should reach over loopback.
+///
+/// A port qualifies if it belongs to a healthy instance on this host, and this host reaches it at
+/// the address to which the host's own name resolves.
 fn loopback_addresses<'a>(
     snapshot: &'a Snapshot,
     host: &LocalHost,
@@ -103,8 +105,8 @@ fn with_port_addresses(
             .copied()
             .filter(|_| !port.is_private())
     };
-    // Leave a record without a `Locality` unchanged: the static file gives such an instance an
-    // explicit address, not the host's own name.
+    // Leave a record without a `Locality` unchanged. Its static file entry has an explicit address
+    // instead of this host's name.
     if record.locality.is_none()
         || record
             .port_list()

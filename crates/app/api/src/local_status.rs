@@ -1,7 +1,7 @@
 //! The response of `/api/v2/local`: the status of each component of this agent.
 //!
-//! Each component publishes its own status. The status is only reported; the agent bases no
-//! decision on it.
+//! Each component publishes its own status. These statuses are purely informational: the agent
+//! bases no decision on them.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -55,7 +55,7 @@ pub struct Metrics {
 struct MetricsText(String);
 
 impl MetricsText {
-    /// Begins a metric family with its description.
+    /// Begins a metric family whose `HELP` line will be `help`.
     fn begin_family<'a>(&'a mut self, help: &'a str) -> MetricFamily<'a> {
         MetricFamily { text: self, help }
     }
@@ -87,7 +87,7 @@ impl<'a> MetricFamily<'a> {
     }
 }
 
-/// The samples of a metric family.
+/// Writes the samples of one metric family.
 struct SampleWriter<'a> {
     text: &'a mut MetricsText,
     name: &'static str,
@@ -139,7 +139,7 @@ fn write_problems(current: Vec<Problem>, text: &mut MetricsText) {
 }
 
 impl Metrics {
-    /// Returns all metrics.
+    /// Returns all metrics in Prometheus text format.
     pub fn render(&self) -> String {
         let mut text = MetricsText::default();
         self.write_process(&mut text);

@@ -25,8 +25,8 @@ use net::resolver::Resolver;
 use routes::Routes;
 use tokio::sync::watch;
 
-/// Timeout for resolving the DNS names. The timeouts of resolv.conf usually expire earlier, and
-/// give a reason.
+/// Timeout for resolving the DNS names in the static file. The resolver's own timeouts from
+/// resolv.conf usually expire earlier, and then give a more specific error.
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Services, checks and routes that an agent would derive from a file.

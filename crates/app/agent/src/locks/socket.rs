@@ -1,5 +1,5 @@
-//! The Unix socket on which the lock containers of jobs request their locks, and stand-ins ask
-//! whether they may exit.
+//! The Unix socket through which containers on this host send requests to the agent. A job's lock
+//! container requests the job's lock there, and a stand-in asks whether it may exit.
 
 use std::{
     convert::Infallible,

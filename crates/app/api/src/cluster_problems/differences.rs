@@ -13,9 +13,10 @@ use crate::schema::ClusterProblems;
 /// Maximum number of services named in one message.
 const SERVICES_IN_MESSAGE_MAX: usize = 8;
 
-/// Adds warnings about unfinished deploys and stopped services to `document`, skipping containers
-/// that already have a problem of their own (`is_reported`). Returns the projects whose deploy is
-/// in progress or unfinished.
+/// Adds warnings about unfinished deploys and stopped services to `document`. Containers for which
+/// `is_reported` returns true are skipped, because they already have a problem of their own.
+///
+/// Returns the projects whose deploy is in progress or unfinished.
 pub(super) fn add_deploy_warnings<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,
@@ -96,7 +97,8 @@ fn is_unfinished(status: &ServiceStatus) -> bool {
     })
 }
 
-/// Describes which revision each service runs on which hosts, unfinished services first.
+/// Describes which revision each service runs on which hosts. Services whose deploy is unfinished
+/// come first.
 fn describe_revisions(statuses: &[&ServiceStatus]) -> String {
     let mut services = BTreeMap::<_, BTreeMap<String, BTreeSet<&str>>>::new();
     for status in statuses {

@@ -1,10 +1,13 @@
 //! Detects dropped hosts: hosts that were removed from a project, but whose last deploy record
-//! still lists its services. No I/O.
+//! still lists the project's services. No I/O.
 //!
 //! `sidecar up` and `sidecar down` do not contact a host that is missing from `sidecar.yaml`, so
-//! that host never learns of its removal. Only the other hosts of its last deploy know. If one of
-//! them reports a completed command that did not include the host, that command must be the newer
-//! one, and the host was dropped. No clocks need to be compared.
+//! that host never learns of its removal. Only the other hosts that took part in its last deploy
+//! know.
+//!
+//! A host counts as dropped if one of those other hosts reports a completed `up` or `down` that did
+//! not include it. Such a command must be newer than the deploy in which both took part, so no
+//! clocks need to be compared.
 
 use deploy_state::ServiceStatus;
 
@@ -13,7 +16,7 @@ use super::host_report::HostReport;
 /// The reports of some hosts, each with the name of its host.
 pub(super) type HostReports<'a> = [(&'a str, &'a HostReport)];
 
-/// Whether the project of `status` no longer uses the host that reported it.
+/// Returns whether the host that reported `status` has been removed from the status's project.
 pub(super) fn is_host_removed_from_project(
     status: &ServiceStatus,
     reports: &HostReports<'_>,
@@ -30,8 +33,8 @@ pub(super) fn is_host_removed_from_project(
     !status.is_deploying && current.any(|hosts| !hosts.contains(&status.host))
 }
 
-/// Whether the project of `status` has no running container on a host. `statuses` are all service
-/// statuses of that host.
+/// Returns whether a host runs no container of the project to which `status` belongs. `statuses`
+/// are all service statuses of that host.
 pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
     let mut of_project = statuses
         .iter()
@@ -39,8 +42,8 @@ pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[Servi
     of_project.all(|other| other.running().next().is_none())
 }
 
-/// Returns the service statuses of a host's report, without the obsolete ones that remain from
-/// projects that no longer use the host.
+/// Returns the service statuses in a host's report. Statuses that are left over from projects which
+/// no longer use the host are omitted.
 pub(super) fn current_statuses<'a>(
     report: &'a HostReport,
     reports: &HostReports<'_>,

@@ -8,14 +8,16 @@ use catalog::{Service, Snapshot};
 use problem::Problem;
 use sys::text::format_list_up_to;
 
-/// An instance that stopped within this time before its host left counts as lost with the host.
+/// If an instance stopped at most this long before its host left the cluster, it counts as lost
+/// because of the departure, not as stopped on purpose.
 const STOP_BEFORE_LEAVE_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum number of hosts to report, and of services named for each.
+/// Maximum number of departed hosts that get a problem, and of services named in each problem.
 const HOSTS_REPORTED_MAX: usize = 16;
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
-/// Returns one problem for each host that left with the last instances of a service. The problem
-/// clears when the host returns, its services run elsewhere, or the catalog forgets them.
+/// Returns one problem for each host that left the cluster while it ran the last instances of a
+/// service. The problem clears when the host returns, when those services run elsewhere, or when
+/// the catalog forgets them.
 pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
     let mut by_name = None;
     let left = catalog.departed.values().filter(|host| !host.is_dead());

@@ -8,8 +8,8 @@ use sys::text::format_list_up_to;
 use super::{differences, dropped_hosts, host_report::HostReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
-/// Maximum number of problems listed for one host, and for the whole cluster. Failures take
-/// priority over warnings.
+/// Maximum number of problems listed for one host, and for the whole cluster. If there are more,
+/// warnings are dropped before failures.
 pub(super) const PROBLEMS_PER_HOST_MAX: usize = 32;
 const CLUSTER_PROBLEMS_MAX: usize = 256;
 /// Maximum number of hosts named in one message.
@@ -23,8 +23,8 @@ pub(super) enum HostResponse {
     Unsupported,
 }
 
-/// Merges the hosts' responses. `answers` holds the name and response of each host, including
-/// `own_host`.
+/// Merges the hosts' reports into one list of problems. `responses` holds the name and response of
+/// each host, including `own_host`.
 pub(super) fn merge_reports(
     responses: &[(String, HostResponse)],
     own_host: &str,
@@ -96,7 +96,8 @@ pub(super) fn merge_reports(
     document
 }
 
-/// Returns the other hosts' problems without duplicates, omitting those that this host has too.
+/// Returns the problems of all hosts other than `own_host`. A problem that several hosts report is
+/// listed once, with all their names. A problem that `own_host` also has is left out.
 fn problems_of_other_hosts(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
     let own = reports.iter().find(|(host, _)| *host == own_host);
     let is_own = |problem: &Problem| own.is_some_and(|(_, own)| own.problems.contains(problem));

@@ -48,13 +48,15 @@ use crate::{
     schema::{ClusterProblems, encode},
 };
 
-/// Timeout for a member's response.
+/// How long to wait for another member to respond to a query for its problems.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of service statuses in a host's report. Services that differ from their last
-/// deploy come first.
+/// Maximum number of services whose deploy status a host includes in its report. Services that
+/// differ from their last deploy take priority.
 const STATUSES_PER_REPORT_MAX: usize = 256;
-/// The merged response is cached for this time multiplied by the number of hosts. As a result, the
-/// rate of queries to members does not grow with the number of clients or hosts.
+/// How long the merged list of problems is cached, per host in the cluster.
+///
+/// Each refresh queries every member. Scaling the cache time with the cluster's size therefore
+/// keeps the rate of queries constant, however many clients or hosts there are.
 const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
 /// Query for another agent's [`HostReport`].
@@ -195,8 +197,9 @@ impl ClusterProblemCollector {
         )
     }
 
-    /// Returns a project's deploy status on this host and, with `asks_peers`, on the other hosts of
-    /// its deploy that respond. Returns `None` if the local Docker daemon does not respond.
+    /// Returns the deploy status of a project's services on this host. With `asks_peers`, also
+    /// includes the statuses from the other hosts of the project's last deploy, as far as they
+    /// respond. Returns `None` if the local Docker daemon does not respond.
     pub(crate) async fn project_deploy_status(
         &self,
         project: &str,
@@ -218,8 +221,10 @@ impl ClusterProblemCollector {
         Some(own?.into_iter().chain(of_peers).collect())
     }
 
-    /// Returns the deploy status of all projects on this host. If a project has no running
-    /// container here, its other hosts are asked whether this host was removed from the project.
+    /// Returns the deploy status of all projects on this host.
+    ///
+    /// A project without a running container here may have been moved off this host. To find out,
+    /// the function asks the project's other hosts.
     pub(crate) async fn local_deploy_statuses(&self) -> Vec<ServiceStatus> {
         let statuses = self
             .deploys

@@ -70,8 +70,11 @@ impl Release {
         self.revision.differs_from(&other.revision) || (must_be_same_image && !is_same_image)
     }
 
-    /// Whether the image came from a registry. containerd's image store also has digests for local
-    /// builds, but their names usually lack a registry or an owner.
+    /// Returns whether the image was pulled from a registry.
+    ///
+    /// Having a digest is not enough, because containerd's image store gives local builds one too.
+    /// So the digest must also name a registry or an owner, which those of local builds usually do
+    /// not.
     fn is_pulled(&self) -> bool {
         !self.image.is_built && self.image.digests.iter().any(|digest| digest.contains('/'))
     }
@@ -89,7 +92,8 @@ impl Release {
     }
 }
 
-/// Adds a warning for each project whose releases differ.
+/// Adds a warning to `document` for each project in which hosts run different releases of the same
+/// service.
 pub(super) fn report_mismatches(
     all: &[HostRelease<'_>],
     now: Timestamp,
@@ -121,8 +125,9 @@ fn project_of(service: &str) -> &str {
     service.rsplit_once('/').unwrap_or_default().0
 }
 
-/// Finds the services for which some host runs another release than the most recently deployed one.
-/// Returns their names, and a description of what each host runs for the first of them.
+/// Finds the services for which some host runs a release other than the most recently deployed one.
+/// Returns two texts: the list of these services' names, and a description of the releases that the
+/// first service has on its hosts.
 fn find_mismatches(
     services: &[(&str, Vec<HostRelease<'_>>)],
     now: Timestamp,

@@ -104,7 +104,7 @@ pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> V
     steps
 }
 
-/// Whether the instance is a backup without traffic.
+/// Returns whether the instance is a backup that is on standby, and so gets no traffic.
 pub(super) fn is_standby_backup(instance: &Instance, context: &ExplainContext) -> bool {
     routes_of(instance, context).any(|route| standby_step(route, instance).is_some())
 }

@@ -41,7 +41,7 @@ pub struct ExplainContext {
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
     /// [`ExplainContext::is_unknown_subject`]).
     pub containers: Vec<ContainerDiagnosis>,
-    /// API port of this agent, which other agents most likely use, too.
+    /// The API port of this agent. Suggested commands assume that other agents use the same port.
     pub api_port: u16,
     /// Whether the API uses TLS.
     pub is_tls: bool,
@@ -93,8 +93,8 @@ impl ExplainContext {
         named
     }
 
-    /// Returns the qualified names of the services with this Compose service name. Removed services
-    /// are returned only if there are no others.
+    /// Returns the full `PROJECT/SERVICE` names of the services whose Compose service name is
+    /// `short_name`. Removed services are returned only if there are no others.
     pub(super) fn qualified_names(&self, short_name: &str) -> Vec<&str> {
         let mut instances = Vec::from_iter(&self.instances);
         instances.retain(|instance| instance.compose_service_name() == Some(short_name));
@@ -106,7 +106,7 @@ impl ExplainContext {
         ))
     }
 
-    /// Returns the selected instances whose health checks run on other hosts.
+    /// Returns the instances that match `subject` and whose health checks run on other hosts.
     pub fn select_remote_instances(&self, subject: &str) -> Vec<&Instance> {
         let mut selected = self.select_instances(subject);
         selected.retain(|instance| !self.is_announced_locally(instance));
@@ -156,14 +156,15 @@ impl ExplainContext {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// Returns the agent's "host is drained" problem, if its whole host is drained.
+    /// Returns the problem that says that this whole host is drained, if the agent currently has
+    /// it.
     pub(super) fn host_drain_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.code == Some(ProblemCode::HostDrained))
     }
 
-    /// Returns the agent's problem about its advertised address, if other hosts cannot connect to
-    /// it.
+    /// Returns the problem that says that other hosts cannot connect to this agent's advertised
+    /// address, if the agent currently has it.
     pub(super) fn unreachable_address_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.part == "address")
@@ -177,7 +178,8 @@ impl ExplainContext {
         is_starting.then(|| format!("the agent has just started and waits for: {pending}"))
     }
 
-    /// Adds to `problem` the `sidecar explain` command that asks the instance's own host.
+    /// Adds a suggested `sidecar explain` command to `problem`. The command queries the agent on
+    /// the instance's host.
     pub(super) fn suggest_remote_explain(&self, instance: &Instance, problem: Problem) -> Problem {
         let command = format!("sidecar explain {}", shell_quote(&instance.id));
         // Suggest no API address to a guest (a `sidecar connect` client outside the cluster): it is
@@ -185,7 +187,8 @@ impl ExplainContext {
         let host = self
             .host(&instance.hostname)
             .filter(|_| self.overview.guest.is_none());
-        // If this API is closed to public addresses, the other host's most likely is too.
+        // Do not suggest a public address if this agent's API is closed to public addresses,
+        // because the other host's API is then most likely closed too.
         let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
         let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
             let place = format!("on {}", instance.hostname);
@@ -214,9 +217,9 @@ impl ExplainContext {
             .collect()
     }
 
-    /// Returns the agent's current problems for a component (`part`) and `subject` as explanation
-    /// steps. If there are none, returns one step for the fallback problem `plain`. Either way, the
-    /// steps take their name and their state (warning or failure) from that fallback.
+    /// Returns the agent's current problems for the component `part` and for `subject`, as
+    /// explanation steps. If there are none, returns one step for `fallback`. In both cases the
+    /// steps take their name and their state (warning or failure) from `fallback`.
     pub(super) fn problem_steps_or_fallback(
         &self,
         part: &str,

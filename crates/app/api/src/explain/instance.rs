@@ -1,4 +1,5 @@
-//! Explanation of one instance, from its container to its clients.
+//! Explains whether traffic reaches one instance, by checking each step on the path between its
+//! container and its clients.
 
 use catalog::Status;
 use problem::{Finding, FindingStatus, Problem, shell_quote};
@@ -105,8 +106,9 @@ fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding
     vec![unlisted.into()]
 }
 
-/// Returns the `kubectl` command that lists the `objects` of a pod's service; `None` for a
-/// container. It searches all namespaces, as a record does not store one.
+/// Returns the `kubectl` command that lists the Kubernetes `objects` of a pod's service, or `None`
+/// if the instance is not a pod. The command searches all namespaces, because a catalog record does
+/// not store the pod's namespace.
 fn kubectl_get_command(objects: &str, instance: &Instance) -> Option<String> {
     let label = shell_quote(&format!("ServiceName={}", instance.name));
     instance
@@ -234,7 +236,7 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding
     context.suggest_remote_explain(instance, record).into()
 }
 
-/// Adds a cause to the problem `record`: the reason why the catalog marks the instance as gone.
+/// Adds to the problem `record` the reason why the catalog marks the instance as gone.
 fn add_tombstone_cause(instance: &Instance, record: Problem, context: &ExplainContext) -> Problem {
     let cause = match context.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
@@ -318,8 +320,8 @@ fn host_step(instance: &Instance, context: &ExplainContext) -> Finding {
     })
 }
 
-/// Reports whether the instance has a service port for clients, and the peers that cannot connect
-/// to it.
+/// Reports whether the instance has a service port through which clients can reach it. Also reports
+/// the hosts that cannot connect to the instance.
 fn port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance
         .ports_with_service_port()
@@ -395,8 +397,8 @@ fn port_claim_step(claim: &Port) -> Finding {
     }
 }
 
-/// Reports the service ports whose routes would exclude the instance even after its other failures
-/// are fixed.
+/// Reports the service ports whose routes exclude the instance for a reason of their own. These
+/// exclusions would remain even if the instance's other failures were fixed.
 fn excluded_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let excluded = context.routes.excluded.iter();
     let own =

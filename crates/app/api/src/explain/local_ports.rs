@@ -4,7 +4,7 @@ use problem::{Finding, FindingStatus};
 
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
-/// Reports the localhost ports on which `sidecar connect` offers port `number` of a service.
+/// Reports the localhost ports on which `sidecar connect` offers the service's port `number`.
 pub(super) fn local_port_steps(
     guest: &GuestStatus,
     service: &str,
@@ -45,7 +45,8 @@ pub(super) fn local_port_steps(
     downgrade_failures_if_any_served(steps.collect())
 }
 
-/// Downgrades failed steps to warnings if at least one port is served.
+/// Turns the failed steps into warnings if at least one step has not failed, which means that a
+/// port is served.
 pub(super) fn downgrade_failures_if_any_served(mut steps: Vec<Finding>) -> Vec<Finding> {
     if steps.iter().any(|step| step.state != FindingStatus::Failed) {
         for step in &mut steps {

@@ -35,7 +35,8 @@ pub use self::{
 };
 use crate::schema::{Explanation, ExplanationSection};
 
-/// Maximum number of instances to explain for one service; only the number of the others is shown.
+/// Maximum number of one service's instances that get an explanation. Any further instances are
+/// only counted.
 const INSTANCES_EXPLAINED_MAX: usize = 50;
 /// Maximum number of endpoints, port claims or problems in one list of an explanation.
 const LIST_ITEMS_MAX: usize = 16;
@@ -95,8 +96,8 @@ fn parse_port(subject: &str) -> Option<u16> {
     subject.parse().ok().filter(|port| *port != 0)
 }
 
-/// Builds the explanation of one instance or port from its steps. It counts as routed if no step
-/// has failed. A problem that concerns several steps is shown once.
+/// Builds the explanation of one instance or port from its steps. The instance or port counts as
+/// routed if no step has failed. Steps that repeat the same problem are shown only once.
 fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSection {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();
@@ -112,7 +113,7 @@ fn has_failed(steps: &[Finding]) -> bool {
     steps.iter().any(|step| step.state == FindingStatus::Failed)
 }
 
-/// Converts a registered problem to an explanation step.
+/// Converts one of the agent's current problems to an explanation step with the name `step`.
 fn problem_to_step(step: &str, state: FindingStatus, problem: &Problem) -> Finding {
     Finding {
         step: step.to_owned(),

@@ -81,8 +81,8 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
     steps
 }
 
-/// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The warning is
-/// given in any case, as the agent cannot tell whether `haproxy-api` runs on this host.
+/// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The agent
+/// cannot tell whether `haproxy-api` runs on this host, so it warns even if it does not.
 fn unpublished_port_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let instances = context.instances.iter();
     let serving =
@@ -160,8 +160,10 @@ fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
     )
 }
 
-/// Reports how many connections the kernel data plane has routed to each endpoint. Also reports a
-/// failing HAProxy that runs beside the built-in proxy; its template may open the same port.
+/// Reports how many connections the kernel data plane has routed to each endpoint.
+///
+/// Also warns if HAProxy is failing while the built-in proxy serves the route's port. The HAProxy
+/// template may be trying to bind the same port.
 pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();

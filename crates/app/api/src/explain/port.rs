@@ -150,8 +150,8 @@ fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     steps
 }
 
-/// Reports an instance whose own listening port is `port`, in case the user mistook that for its
-/// service port.
+/// Reports an instance that itself listens on `port`. The user may have mistaken the instance's own
+/// port for its service port.
 fn instance_port_hint(port: u16, context: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = context.instances.iter().filter(listens);

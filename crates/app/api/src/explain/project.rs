@@ -1,6 +1,8 @@
-//! Explanation steps for an instance of a Compose project. They cover its named ports (the ports at
-//! which the project's other services reach it by name), and the route from this host's stand-in
-//! (the container that forwards that name to other hosts).
+//! Explanation steps for an instance of a Compose project.
+//!
+//! The steps cover the instance's *named ports*: the ports at which the project's other services
+//! reach it by service name. They also cover the route from this host's stand-in for the service to
+//! the instance.
 
 use problem::{Finding, FindingStatus, Problem};
 use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
@@ -15,7 +17,8 @@ use crate::{
     schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, Transport, UnroutedReason},
 };
 
-/// Reports the ports at which the other services of its project reach an instance.
+/// Reports the instance's named ports: those at which the other services of its Compose project
+/// reach it.
 pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
     let Some(project) = &instance.project else {
         return Vec::new();
@@ -37,9 +40,9 @@ pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
     vec![Finding::ok("ports", what)]
 }
 
-/// Reports a stateful service's home (the host that holds its data), and any further copies of the
-/// data on other hosts. If `host` has such a copy, the step is a failure, because that copy gets no
-/// traffic.
+/// Reports a stateful service's home (the host that holds its data), and any extra copies of the
+/// data on other hosts. If `host` has an extra copy, the step is a failure, because an instance
+/// with such a copy gets no traffic.
 pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
@@ -107,8 +110,8 @@ pub(super) fn serves_as_fallback(instance: &Instance, context: &ExplainContext) 
         .any(|endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id)
 }
 
-/// Reports whether this host routes to the instance's named ports (those that its Compose project
-/// reaches by service name).
+/// Reports whether this host routes to the instance's named ports: the ports at which the other
+/// services of its Compose project reach it by service name.
 pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let ports = instance.named_ports().take(LIST_ITEMS_MAX);
     let mut steps =

@@ -56,7 +56,8 @@ pub(super) fn non_http_clients_warning(
     }
     let count = |status| port.own_answers.get(&status).copied().unwrap_or(0);
     let (malformed, connects) = (count(400), count(405));
-    // `requests_total` already omits the requests that could not be parsed (status 400).
+    // `requests_total` does not count requests that could not be parsed (status 400), so they need
+    // not be subtracted.
     let served = port
         .requests_total
         .saturating_sub([405, 502, 503, 504].map(count).iter().sum());

@@ -26,9 +26,9 @@ pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSec
         .filter(is_meant)
         .take(LIST_ITEMS_MAX);
     let mut steps = context.diagnostic_steps(&[subject]);
-    // Order the steps: first the containers with a reason for not being announced, then the
-    // discovery diagnostics, then the containers that should be announced (the diagnostics say more
-    // about those).
+    // List the steps in this order: the containers that have a known reason for not being
+    // announced, the diagnostics of the discovery sources, and the containers that should have been
+    // announced. The last group comes after the diagnostics because those say more about it.
     let (absent, present): (Vec<_>, Vec<_>) = containers
         .map(|related| unannounced_container_step(related, subject))
         .partition(|step| step.state == FindingStatus::Failed);
@@ -121,8 +121,8 @@ fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {
         .is_some_and(|(name, _)| projects.any(|project| project.name == name))
 }
 
-/// Lists the services that `subject` may mean, if it names a project, or a service of several
-/// projects.
+/// Returns a problem that lists the services which `subject` may mean. This applies if `subject` is
+/// a project name, or a service name that several projects use.
 fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
         context.qualified_names(subject),

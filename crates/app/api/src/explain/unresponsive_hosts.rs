@@ -12,7 +12,7 @@ pub(super) fn route_steps(route: &Route) -> impl Iterator<Item = Finding> {
     listed.map(|endpoint| unresponsive_host_step(route, endpoint))
 }
 
-/// Reports the routes that keep an instance although its host is unresponsive.
+/// Reports the routes that still contain this instance although its host is unresponsive.
 pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;

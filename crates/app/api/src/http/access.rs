@@ -42,8 +42,8 @@ use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
 const WRONG_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the warning about a reverse proxy stays active after a request forwarded by one was
-/// treated as local.
+/// How long the warning about a reverse proxy stays active after the last forwarded request that
+/// was treated as local.
 const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a rejected `Host` header that the error message quotes.
 const ECHOED_HOST_CHARS_MAX: usize = 64;
@@ -58,8 +58,9 @@ pub(super) struct ClientAddresses {
 }
 
 impl ClientAddresses {
-    /// Returns `true` if the client is on this host and is not a data plane. Only a local
-    /// connection can have the same IP address at both ends.
+    /// Returns `true` if the client runs on this host and does not connect through a data plane. A
+    /// connection with the same IP address at both ends is local, because no remote connection can
+    /// have that.
     fn is_local(self) -> bool {
         let peer = self.peer.ip().to_canonical();
         let local = self.local.ip().to_canonical();
@@ -67,15 +68,17 @@ impl ClientAddresses {
     }
 }
 
-/// Returns the address of a request's client, unless that is local.
+/// Returns the IP address of a request's client, or `None` if the client is local.
 pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
     let client = head.extensions.get::<ClientAddresses>()?;
     (!client.is_local()).then(|| client.peer.ip().to_canonical())
 }
 
-/// Returns `true` unless the client is known to be on this host or in a local network. A client
-/// behind a data plane may be public, as its real address is hidden. Cluster members get no
-/// exemption, because agents do not call each other's API.
+/// Returns whether the client may have a public IP address, that is, it is not known to be on this
+/// host or in a local network.
+///
+/// A client that connects through a data plane may be public, because its real address is hidden.
+/// Cluster members are treated like any other client, because agents do not call each other's API.
 fn may_be_public(client: Option<ClientAddresses>) -> bool {
     client.is_none_or(|client| {
         is_api_alias(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
@@ -90,8 +93,9 @@ pub struct AccessPolicy {
     closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
-    /// The time at which a request from a reverse proxy was last treated as local, and the reporter
-    /// that holds the warning about it. Dropping the reporter clears the warning.
+    /// State of the warning that a reverse proxy's clients count as local: the time of the last
+    /// such request, and the reporter that holds the warning. Dropping the reporter clears the
+    /// warning.
     forwarded: Mutex<Option<(Instant, Reporter)>>,
 }
 
@@ -134,7 +138,8 @@ pub(super) enum AccessError {
     Misdirected(String),
     /// Only clients on this host may make the request, as no tokens are configured.
     NotLocal,
-    /// The client may have a public address, and no tokens are configured.
+    /// The API is closed to public addresses and the client may have one. No token can grant
+    /// access, because none is configured.
     Closed,
     /// The client may have a public address, and the request has no token.
     PublicWithoutToken,
@@ -149,7 +154,7 @@ pub(super) enum AccessError {
 
 impl AccessPolicy {
     /// Creates the policy. With `token_reads`, clients on other hosts need a token even to read.
-    /// `names` are the accepted values of the `Host` header; `*.NAME` matches all names below
+    /// `names` are the accepted values of the `Host` header; `*.NAME` matches all subdomains of
     /// `NAME`. Without `tokens_rx`, no token is ever accepted.
     pub fn new(
         tokens_rx: Option<watch::Receiver<Arc<ApiTokens>>>,
@@ -166,7 +171,7 @@ impl AccessPolicy {
         }
     }
 
-    /// Adds the rule that clients with public addresses need a token, if `closed_to_public`.
+    /// Sets whether clients with public IP addresses need a token even to read.
     #[must_use]
     pub fn with_closed_to_public(self, closed_to_public: bool) -> Self {
         Self {
@@ -206,9 +211,11 @@ impl AccessPolicy {
         })
     }
 
-    /// Raises a warning if a request that a reverse proxy forwarded counts as local, and clears
-    /// that warning once it has expired. Expiry needs no timer: the warning can only be read with
-    /// an API request, and every request runs this check first.
+    /// Maintains the warning that a reverse proxy's clients count as local. A forwarded local
+    /// request raises the warning, and any request clears it once it has expired.
+    ///
+    /// Expiry needs no timer: the warning can only be read with an API request, and every request
+    /// calls this function first.
     fn warn_if_forwarded(
         &self,
         client: Option<ClientAddresses>,
@@ -235,8 +242,8 @@ impl AccessPolicy {
         if client.is_some_and(ClientAddresses::is_local) || self.accepts_token(token) {
             return Audience::Operator;
         }
-        // Log wrong tokens here too. Whether the response is redacted tells the client whether its
-        // token was right, so this could be used to guess tokens.
+        // Log a wrong token even though the request is permitted. A client can tell from the
+        // redaction whether its token was right, so it could use such requests to guess tokens.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }
@@ -263,7 +270,10 @@ impl AccessPolicy {
     }
 
     /// Returns whether the client of a request may change state: always, only with a token, or
-    /// never. A token in the request is ignored: the response must not confirm a guess.
+    /// never.
+    ///
+    /// The result does not depend on any token in the request, so that it cannot be used to test
+    /// guessed tokens.
     pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
         self.command_access_without_token(head.extensions.get::<ClientAddresses>().copied())
     }
@@ -289,8 +299,8 @@ impl AccessPolicy {
         }
         let token = bearer_token(&head.headers);
         let has_good_token = self.accepts_token(token);
-        // A foreign web page cannot have a token, so a valid one makes the `Host` check
-        // unnecessary.
+        // Skip the `Host` check if the request has a valid token. The check protects against
+        // foreign web pages, which cannot have one.
         if permission != Permission::Read && !has_good_token {
             self.check_host_header(&head.headers)?;
         }
@@ -445,8 +455,8 @@ fn parse_host(text: &str) -> Option<HostHeader<'_>> {
     is_port.then_some(host)
 }
 
-/// Returns `true` if a browser sends this request for a page of another origin. Other clients send
-/// no `Origin`, and their permissions do not depend on it.
+/// Returns `true` if a browser sent this request on behalf of a page of another origin. Clients
+/// other than browsers send no `Origin` header, so they never count as cross-origin.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else {
         return false;

@@ -36,7 +36,8 @@ use sys::text::values::parse_duration;
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a drain to be written to disk before the response is sent anyway.
 const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest and longest timeout of a drain.
+/// Minimum and maximum of a drain's `timeout` parameter, the time after which the drain ends by
+/// itself.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 /// Longest wait for the cluster to confirm a command.
@@ -140,7 +141,8 @@ pub(super) async fn handle_drain(
     if api_version == ApiVersion::Legacy {
         return Ok(legacy_response(&id, &done.name, done.status));
     }
-    // The sender is dropped if the agent stops meanwhile.
+    // Receiving fails if the agent stops while this request waits, because the sender is then
+    // dropped.
     let applied = tokio::time::timeout(wait.unwrap_or_default() + CONFIRMATION_WAIT_SLACK, async {
         applied_rx?.await.ok()
     });
@@ -202,8 +204,8 @@ fn drain_response_body(
     })
 }
 
-/// Builds the response for a one-off container. No host routes to it, so none has to confirm the
-/// command.
+/// Builds the response to a drain or undrain of a one-off container (`docker compose run`). No host
+/// routes to such a container, so no host has to confirm the command.
 fn one_off_container_result(
     id: String,
     name: String,
@@ -223,7 +225,8 @@ fn one_off_container_result(
     }
 }
 
-/// Explains that the instance is not on this host, and names the hosts that have it.
+/// Returns the message that no instance with this ID is on this host. The message names any other
+/// hosts that have one.
 fn not_found_message(snapshot: &Snapshot, id: &str) -> String {
     let own = &*snapshot.hostname;
     let elsewhere: Vec<&str> = snapshot
@@ -252,8 +255,8 @@ fn allowed_query_parameters(undrain: bool) -> &'static [&'static str] {
     }
 }
 
-/// Parses the `timeout` and `wait` parameters. Empty and repeated values are rejected, like unknown
-/// parameters: with a mistyped `timeout`, a drain would never end.
+/// Parses the `timeout` and `wait` parameters. Empty and repeated values are errors, as are unknown
+/// parameters. Silently ignoring a mistyped `timeout` would start a drain that never ends.
 pub(super) fn parse_timeout_and_wait(
     query: &QueryParameters,
 ) -> HandlerResult<(Option<Duration>, Option<Duration>)> {

@@ -29,8 +29,8 @@ use super::{
 
 /// Timeout for a request head, and for an idle connection between requests.
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a request head, and of the response data buffered for one client beyond the
-/// current body.
+/// Size limit of a connection's buffers, in bytes. It limits the size of a request head. It also
+/// limits how much response data is buffered for one client in addition to the current body.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
@@ -95,7 +95,7 @@ pub(super) async fn serve(
     }
 }
 
-/// A stream on which writes fail after the peer has read nothing for a while.
+/// A stream whose writes fail once the peer has read nothing for `WRITE_TIMEOUT`.
 #[derive(Debug)]
 struct WriteTimeoutStream<S> {
     stream: S,
@@ -103,7 +103,8 @@ struct WriteTimeoutStream<S> {
 }
 
 impl<S> WriteTimeoutStream<S> {
-    /// Starts the timeout when a write is pending and stops it on progress.
+    /// Passes on `progress`, the result of polling a write, but fails if writes have been pending
+    /// for too long. The timer starts when a write is pending, and is reset when one completes.
     fn check_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,

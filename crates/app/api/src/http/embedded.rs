@@ -35,7 +35,7 @@ impl PartialEq for EmbeddedFile {
 
 impl Eq for EmbeddedFile {}
 
-/// Embeds the file with this name.
+/// Creates an `EmbeddedFile` from the compressed copy that `build.rs` made of the file `$name`.
 macro_rules! embed {
     ($name:literal) => {
         EmbeddedFile::new(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)))

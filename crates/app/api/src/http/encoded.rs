@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::gzip;
 
-/// Smallest body that is compressed. A smaller one gains little, because the headers and the first
-/// packet make up most of its cost.
+/// Minimum size of a body that is gzipped, in bytes. Compressing a smaller body gains little,
+/// because the headers and the first packet make up most of the cost of sending it.
 pub(super) const GZIP_BODY_BYTES_MIN: usize = 4 * 1024;
 
 /// The plain and gzipped encodings of a response body, each created on first request.
@@ -21,16 +21,16 @@ pub(super) struct EncodedBody {
 }
 
 impl CachedEncodings {
-    /// Returns the encoding that suits a client, if it is cached already. Only large bodies are
-    /// compressed.
+    /// Returns the body if it is already cached in the form that the client needs. That form is
+    /// gzipped if the client accepts gzip and the body is large, and plain otherwise.
     pub(super) fn cached(&self, accepts_gzip: bool) -> Option<EncodedBody> {
         let is_gzipped = self.0[0].get()?.len() >= GZIP_BODY_BYTES_MIN && accepts_gzip;
         let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
         Some(EncodedBody { bytes, is_gzipped })
     }
 
-    /// Returns the encoding that suits a client. Blocks for some milliseconds if it is not cached
-    /// yet.
+    /// Returns the body gzipped if the client accepts that and the body is large, and plain
+    /// otherwise. If that form is not cached yet, creating it blocks for some milliseconds.
     pub(super) fn get_or_encode(
         &self,
         accepts_gzip: bool,

@@ -1,5 +1,5 @@
-//! Envoy's v1 REST API, for clients that still poll it. Generated from the same routes as all other
-//! responses, ordered by name.
+//! Envoy's v1 REST API, for clients that still poll it. Its responses are generated from the same
+//! routes as the rest of the API, and their entries are sorted by name.
 
 use std::{net::IpAddr, sync::Arc};
 

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::schema::{ForgetHostResponse, encode};
 
-/// Makes all agents treat a dead host like one that has left. Repeating the request succeeds, and
-/// reaches agents that were unreachable before.
+/// Makes all agents treat a dead host like one that has left. The request is idempotent, and
+/// repeating it informs the agents that were unreachable the first time.
 pub(super) async fn handle_forget_host(
     api: &Api,
     member: &AgentCommandChannels,

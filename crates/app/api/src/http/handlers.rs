@@ -154,8 +154,8 @@ impl RequestHandler {
         }
     }
 
-    /// Returns a response about the whole catalog. It is compressed only on request, so other
-    /// clients get the same headers as from Go Sidecar.
+    /// Returns a response that covers the whole catalog. It is gzipped only if the client accepts
+    /// that, so other clients get the same headers as from Go Sidecar.
     async fn catalog_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
         let accepts_gzip = response::accepts_gzip(head);
         let (_, content) = self.response_cache.get(kind, accepts_gzip).await;

@@ -18,8 +18,10 @@ use super::{
 };
 use crate::schema::{TrafficHoldState, encode};
 
-/// Takes or renews a hold, which keeps traffic from a service's new instances. The `except` list
-/// needs no limit of its own, as the size of the request head is limited.
+/// Takes or renews a hold, which keeps traffic away from a service's new instances on this host.
+///
+/// The length of the `except` query parameter is not checked, because the limit on the size of the
+/// request head already bounds it.
 pub(super) async fn handle_take_hold(
     member: &AgentCommandChannels,
     service: String,

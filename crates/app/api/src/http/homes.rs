@@ -31,7 +31,8 @@ fn homes_table(api: &Api) -> Arc<catalog::Homes> {
     )
 }
 
-/// Returns the home decisions made since `since` as history events, for one service or all.
+/// Returns a history event for each time that a service's home was set or forgotten since `since`.
+/// With `wanted`, only that service's events are returned.
 pub(super) fn home_change_events(
     api: &Api,
     wanted: Option<&str>,
@@ -105,8 +106,8 @@ pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult 
     Ok(no_cache(json(encode(&homes))))
 }
 
-/// Makes a host the home of a service. Repeating the request succeeds, and reaches agents that were
-/// unreachable before.
+/// Makes a host the home of a service. The request is idempotent, and repeating it informs the
+/// agents that were unreachable the first time.
 pub(super) async fn set_home(
     api: &Api,
     member: &AgentCommandChannels,
@@ -129,9 +130,9 @@ pub(super) async fn set_home(
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
     let known = known.for_service(&service);
-    // Reject an unknown service only if the request comes from `sidecar home`. `sidecar compose`
-    // takes the name from a Compose file, so the name is valid even after the cluster has forgotten
-    // all instances of the service.
+    // Reject an unknown service only if the request comes from `sidecar home`, where the user typed
+    // the name. `sidecar compose` takes the name from a Compose file, so its name is valid even if
+    // the cluster has forgotten all instances of the service.
     let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
@@ -151,8 +152,9 @@ pub(super) async fn set_home(
             &format!("a member: {members}"),
         ));
     }
-    // Skip the search for the host's copy of the data with `force`, and for a move or a restore. In
-    // those two cases, `sidecar compose` has already inspected the data.
+    // Check that the host has a copy of the service's data. The check is skipped with `force`. It
+    // is also skipped if the reason is a move or a restore, because `sidecar compose` has then
+    // already inspected the data.
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
     if !is_vouched_for && !was_home && !has_run_on(api, &snapshot, &service, host).await {
         let message = format!(

@@ -29,12 +29,13 @@ use super::{
 };
 use crate::schema::{HostAcknowledgements, HostDrainInstance, HostDrainResponse, encode};
 
-/// Default of the `wait` parameter.
+/// How long a drain or undrain of the host waits for its effect if the request has no `wait`
+/// parameter.
 const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// Minimum time to wait for the other hosts' confirmations, even if an earlier step has used up the
 /// requested `wait`.
 const CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
-/// Maximum number of instances in one request for confirmations.
+/// Maximum number of instances per request that asks the other hosts to confirm their routes.
 const CONFIRMATION_BATCH_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
 const SERVICES_IN_MESSAGE_MAX: usize = 16;
@@ -53,8 +54,8 @@ pub(super) async fn drain(api: &Api, member: &AgentCommandChannels, head: &Parts
     let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
     let instances = proxied_local_instances(&current_view(api));
     let applied = collect_confirmations(api, &instances, false, until).await?;
-    // Check again after draining: the other instances of these services may be on a host that was
-    // drained at the same time.
+    // Check again for an outage now that the drain is in force. The other hosts that serve these
+    // services may have been drained at the same time.
     if let Err(rejection) = check_no_outage(&protected, &current_view(api)) {
         send_drain_operation(member, DrainOperation::Undrain).await?;
         return Err(rejection);
@@ -104,8 +105,8 @@ pub(super) async fn undrain(
     .await
 }
 
-/// Waits, for at most `within`, until the clients of this host's stopping instances have moved to
-/// other hosts.
+/// Waits until the clients of this host's stopping instances have moved to instances on other
+/// hosts. Gives up after `within`.
 pub async fn await_clients_moved(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
@@ -122,8 +123,8 @@ pub async fn await_clients_moved(api: &Api, within: Duration) {
     await_connections_closed(&view, &instances, until).await;
 }
 
-/// Whether all healthy proxied instances of this host belong to services that no other host can
-/// take over.
+/// Returns whether every healthy proxied instance that remains on this host belongs to a service
+/// that no other host serves.
 fn serves_only_irreplaceable_services(view: &View) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
@@ -148,7 +149,7 @@ async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Ar
     }
 }
 
-/// Returns this host's existing instances that have a proxied port.
+/// Returns this host's instances that have a proxied port, without those that are gone.
 fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
@@ -165,8 +166,8 @@ fn are_local_instances_healthy(view: &View) -> bool {
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
 
-/// Returns the names of the services, among `instances`, that have a ServicePort which no other
-/// host serves. Hosts that this host cannot connect to do not count as serving it.
+/// Returns the names of the services in `instances` that have a ServicePort which only this host
+/// serves. An instance on another host counts only if this host can connect to that host.
 fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
     view: &'a View,
@@ -216,8 +217,8 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     reject(StatusCode::CONFLICT, message)
 }
 
-/// Sends a drain or undrain of the whole host to the catalog writer. On return, the current view
-/// shows its effect.
+/// Sends a drain or undrain of the whole host to the catalog writer. When this function returns,
+/// the published catalog and routes already reflect the operation.
 async fn send_drain_operation(
     member: &AgentCommandChannels,
     operation: DrainOperation,
@@ -244,7 +245,8 @@ pub(super) fn reject_as_stopping<T>() -> HandlerResult<T> {
     )
 }
 
-/// Asks all hosts to confirm that they route to all of these instances (`is_routed`) or to none.
+/// Asks all hosts to confirm their routing of `instances`. With `is_routed`, each host confirms
+/// that it routes to all of them; otherwise, that it routes to none.
 async fn collect_confirmations(
     api: &Api,
     instances: &[Arc<Service>],

@@ -1,5 +1,5 @@
-//! Responses about the hosts' Docker daemons and their containers. They are empty in the API of
-//! `sidecar connect`.
+//! Responses about the hosts' Docker daemons and their containers. `sidecar connect` serves these
+//! responses too, but empty.
 
 use cluster_state::inventories::InventoryReader;
 

@@ -103,7 +103,8 @@ pub(super) async fn join(member: &AgentCommandChannels, head: &Parts) -> Handler
     }
     let order = parse_authorised_command(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
-    // If sending fails, the dropped `reply_tx` causes an error below.
+    // If the request cannot be sent, `reply_tx` is dropped with it, and waiting for the reply below
+    // fails.
     let _ = member.join_tx.try_send(JoinRequest {
         change: order,
         reply_tx,
@@ -202,8 +203,8 @@ fn host_problems(problems: &KeyProblems) -> Vec<HostKeyChangeProblem> {
     hosts.collect()
 }
 
-/// Returns the host names in the query parameter `without`. It may be repeated, and each value may
-/// be a comma-separated list.
+/// Returns the hosts that the user allows to lose contact through a key change. They come from the
+/// query parameter `without`, which may be repeated, and may hold a comma-separated list.
 fn hosts_that_may_lose_contact(query: &QueryParameters) -> BTreeSet<String> {
     let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());

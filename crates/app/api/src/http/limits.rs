@@ -21,9 +21,11 @@ impl ConnectionLimits {
         Self::from_fd_limit(descriptors::open_files_limit())
     }
 
-    /// Reserves at most a quarter of the file descriptors for watchers and an eighth for other
-    /// connections. The rest is for gossip, health checks, DNS and, if it runs in this process, the
-    /// proxy.
+    /// Derives the limits from the file descriptor limit `limit`.
+    ///
+    /// Streaming clients may use at most a quarter of the descriptors, and other API connections an
+    /// eighth. The rest is left for gossip, health checks and DNS, and for the proxy if it runs in
+    /// this process.
     fn from_fd_limit(limit: usize) -> Self {
         Self {
             connections: CONNECTIONS_MAX.min(limit / 8).max(1),

@@ -102,17 +102,18 @@ use crate::{
     schema::{CheckFailures, DataPlaneInfo},
 };
 
-/// Timeout for open connections to finish after the agent stops.
+/// How long open connections may take to finish once the agent begins to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a connection may be idle before TCP keepalive probes begin. A vanished client is
-/// detected after this time plus three probes.
+/// How long a connection may be idle before TCP keepalive probes begin. The connection of a client
+/// that has vanished is closed after this time plus three unanswered probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of unhealthy instances per response whose host is asked why the check failed.
+/// Maximum number of unhealthy instances per response for which the agent fetches the reason of the
+/// failed health check from the instance's host.
 const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
 
 /// Everything that the API serves: its data sources, and the channels that carry out its commands.
@@ -243,8 +244,9 @@ impl Api {
                 .last_failure(checks_rx, snapshot, service)
                 .await;
         }
-        // Another host sends its check failure as one string, any part of which may hold a secret.
-        // So it cannot be partly redacted like a local one.
+        // This client may not see secrets, so only a local check's failure is returned, in redacted
+        // form. Another host sends its failure as a single string, which cannot be redacted because
+        // any part of it may hold a secret.
         let is_own = *service.hostname == *snapshot.hostname;
         let check = self
             .local
@@ -257,7 +259,7 @@ impl Api {
     }
 
     /// Returns the error that keeps a data plane from applying new routes. If several data planes
-    /// have errors, the data plane with the oldest routes is chosen.
+    /// have errors, returns the error of the one with the oldest routes.
     fn data_plane_error(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =
@@ -319,15 +321,15 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         let client = match (stream.peer_addr(), stream.local_addr()) {
             (Ok(peer), Ok(local)) => Some(ClientAddresses { peer, local }),
             // The connection's addresses are unavailable, most likely because the client has
-            // disconnected. If it has not, it is treated as remote.
+            // disconnected. A client without addresses is treated as remote.
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
         sys::task::spawn_in(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
-                // Without the box, each connection would keep the memory for the handshake until it
-                // closes.
+                // Box the handshake's future. Otherwise its memory would be part of this task, and
+                // stay allocated until the connection closes.
                 Some(tls) => match Box::pin(tls.accept(stream)).await {
                     Some(encrypted) => Box::new(encrypted),
                     None => return,

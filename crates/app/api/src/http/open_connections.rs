@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 /// Interval between counts of the open connections.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The open connections of an instance. `None` means unknown: the agent found no connection, but
-/// cannot observe all ports of the instance.
+/// The open connections of an instance. `None` means that they are unknown: the agent found none,
+/// but it cannot observe all of the instance's ports.
 pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 
-/// Waits until each instance has been seen without a connection, or until the deadline passes.
-/// Returns each instance's remaining connections.
+/// Waits until every instance has had no open connection at least once, or until the deadline
+/// `until`. Returns each instance's remaining connections.
 pub(super) async fn await_connections_closed(
     view: &View,
     instances: &[Arc<Service>],
@@ -29,8 +29,8 @@ pub(super) async fn await_connections_closed(
         owners.resize(ports.len(), index);
     }
     let observer = Arc::new(run_blocking_work(move || ConnectionObserver::new(&ports)).await);
-    // An instance counts as idle from the first time it has no connections. Later connections come
-    // from health checks, or from clients that bypass the routes.
+    // Once an instance has been seen without connections, it counts as idle for good. Any later
+    // connections come from health checks, or from clients that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
     loop {
         let counting = observer.clone();
@@ -57,8 +57,8 @@ pub(super) async fn await_connections_closed(
 
 /// Returns an instance's proxied TCP ports.
 fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
-    // The port of a container that is isolated from the host does not count as relayed, because the
-    // proxy connects to it from inside the container's own network namespace.
+    // The ports of a container that is isolated from the host do not count as relayed. The proxy
+    // connects to such a container directly, from inside the container's network namespace.
     let container = view.host.containers.get(&record.id);
     let is_isolated = container.is_some_and(|container| container.namespace.is_some());
     let ports = record.port_list().iter();

@@ -59,8 +59,9 @@ pub(super) async fn deploy_status(
     };
     if services.iter().any(|status| status.calls.is_some()) {
         let catalog = api.views_rx.borrow().catalog.clone();
-        // One unfiltered query is enough to find the failing new containers: the summary lists the
-        // instances of every service that has errors.
+        // Query the traffic once for all services instead of once per service. The unfiltered
+        // summary lists the instances of every service that has errors, so it includes any failing
+        // new container.
         let summary = api
             .traffic
             .summary(

@@ -46,7 +46,8 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
     }
 }
 
-/// Reads the requested length from a query; other parameters are ignored.
+/// Parses the profile's duration from the `seconds` parameter of a query string. Other parameters
+/// are ignored.
 fn parse_seconds(query: &str) -> Option<u64> {
     let mut pairs = query.split('&');
     let requested = pairs.find_map(|pair| pair.strip_prefix("seconds="));

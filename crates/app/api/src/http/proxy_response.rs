@@ -105,8 +105,9 @@ fn to_api_requests(requests: &RequestStatus) -> EndpointRequestStats {
     }
 }
 
-/// Returns the upper bound of the bucket that contains this quantile, in milliseconds; `None`
-/// without samples, or beyond the last bound.
+/// Estimates the latency quantile `part` (0 to 1) from a histogram, as the upper bound of the
+/// bucket that contains it, in milliseconds. Returns `None` if there are no samples, or if the
+/// quantile lies beyond the last bound.
 fn latency_quantile_ms(buckets: &[u64], part: f64) -> Option<f64> {
     let count: u64 = buckets.iter().sum();
     let wanted = (count as f64 * part).ceil() as u64;

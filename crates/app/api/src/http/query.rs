@@ -15,7 +15,8 @@ use super::response::{HandlerResult, Rejection, reject};
 #[derive(Debug)]
 pub(super) struct QueryParameters(Vec<(String, String)>);
 
-/// Rejects the value of a parameter.
+/// Returns the error for a query parameter with an invalid value. `expected` describes the valid
+/// values.
 pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> Rejection {
     let message = format!("{name}={value:?} is invalid: expected {expected}");
     Rejection(StatusCode::BAD_REQUEST, message)

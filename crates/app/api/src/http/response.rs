@@ -13,8 +13,8 @@ use super::encoded::EncodedBody;
 pub(super) const JSON_CONTENT_TYPE: &str = "application/json";
 pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
-/// Marks a streaming response. From then on, its connection counts towards the limit on watchers
-/// (streaming clients).
+/// Response extension that marks a streaming response. Once such a response begins, its connection
+/// counts towards the limit on streaming clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamingResponse;
 
@@ -34,13 +34,13 @@ pub(super) fn empty(status: StatusCode) -> Response {
     status.into_response()
 }
 
-/// A response with a body.
+/// Returns a response whose body is `content`, with the media type `kind`.
 pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Body>) -> Response {
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(kind))];
     (status, kind, content.into()).into_response()
 }
 
-/// An error in the format of Go Sidecar.
+/// Returns an error response with a JSON body in Go Sidecar's format.
 pub(super) fn error(status: StatusCode, message: &str) -> Response {
     let document = format!(
         r#"{{"message":{},"status":"error"}}"#,
@@ -61,7 +61,8 @@ pub(super) fn json(content: impl Into<Body>) -> Response {
     body(StatusCode::OK, JSON_CONTENT_TYPE, content)
 }
 
-/// Adds a header. An invalid value, which may come from a request, is omitted.
+/// Returns `response` with a header added. If `value` is not a valid header value, which can happen
+/// if it comes from a request, the header is left out.
 pub(super) fn with_header(mut response: Response, name: HeaderName, value: &str) -> Response {
     if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::copy_from_slice(value.as_bytes())) {
         response.headers_mut().insert(name, value);
@@ -75,7 +76,7 @@ pub(super) fn allow_any_origin(response: Response) -> Response {
     with_header(response, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")
 }
 
-/// A permanent redirect.
+/// Returns a permanent redirect to `location`.
 pub(super) fn redirect(location: &str) -> Response {
     let response = empty(StatusCode::MOVED_PERMANENTLY);
     with_header(response, header::LOCATION, location)
@@ -88,7 +89,7 @@ pub(super) fn has_matching_etag(head: &Parts, tag: &str) -> bool {
     cached.any(|cached| cached == "*" || cached == tag || cached == gzip_etag(tag))
 }
 
-/// Returns the elements of a header that is a list.
+/// Returns the elements of a header whose value is a comma-separated list.
 fn header_values(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = head.headers.get_all(name).iter();
     let values = values.filter_map(|value| value.to_str().ok());
@@ -101,7 +102,7 @@ fn gzip_etag(tag: &str) -> String {
     format!("{}-gzip\"", tag.trim_end_matches('"'))
 }
 
-/// The response `304 Not Modified`.
+/// Returns a `304 Not Modified` response with the entity tag `tag`.
 pub(super) fn not_modified(tag: &str) -> Response {
     with_etag(empty(StatusCode::NOT_MODIFIED), tag)
 }

@@ -131,8 +131,9 @@ impl SnapshotBodyCache {
     /// Returns the response body for one service; `None` if it has no instances.
     pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
         let services = self.instances_of_service(name)?;
-        // Clients cannot grow this cache with made-up names: the function has already returned for
-        // a name without instances. So there is at most one entry per service and body kind.
+        // Clients cannot grow this cache with made-up names, because a name without instances has
+        // already returned `None` above. So the cache has at most one entry per service and body
+        // kind.
         let of_services = || sys::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {
@@ -176,7 +177,8 @@ impl ResponseCache {
         }
     }
 
-    /// Returns the cache entry of the newest snapshot, never an older one than was returned before.
+    /// Returns the cache entry for the newest snapshot. Successive calls never go back to an older
+    /// snapshot.
     pub(super) fn latest(&self) -> Arc<SnapshotBodyCache> {
         let newest = self.views_rx.borrow().clone();
         let mut latest = sys::lock(&self.latest);

@@ -20,7 +20,7 @@ pub(super) enum ApiEndpoint {
     RootRedirect,
     /// The web UI's page, or one of its static files.
     Ui(&'static ui::StaticFile),
-    /// `/ui/index.html`, which redirects to the page.
+    /// `/ui/index.html`, which redirects to the web UI's page at `/ui/`.
     UiIndexRedirect,
     /// `/servers`: Go Sidecar's text page of hosts and services.
     Servers,
@@ -38,8 +38,8 @@ pub(super) enum ApiEndpoint {
     Preflight,
     /// A known resource with an unsupported file extension.
     UnknownExtension {
-        /// Whether the error response gets CORS headers. It does if the same resource with the
-        /// extension `.json` has them.
+        /// Whether the error response gets CORS headers. This is true for the resources whose
+        /// `.json` variant has them.
         cross_origin: bool,
     },
     /// A request below `/api/v2`.
@@ -51,7 +51,7 @@ pub(super) enum ApiEndpoint {
     EnvoyClusters,
     /// Envoy's v1 API: the listeners.
     EnvoyListeners,
-    /// A CPU profile.
+    /// `/debug/pprof/profile`: records a CPU profile.
     Profile,
     /// Metrics for Prometheus.
     Metrics,

@@ -22,7 +22,8 @@ pub fn build(routes: &Routes) -> schema::Routes {
     }
 }
 
-/// Returns a port's mode as the API reports it.
+/// Converts a port's protocol and proxy mode to the API's `Mode`, in which UDP is a mode of its
+/// own.
 pub(super) fn to_api_mode(protocol: Protocol, mode: ProxyMode) -> Mode {
     match protocol {
         Protocol::Tcp => mode.into(),
@@ -62,7 +63,7 @@ fn to_api_endpoint(endpoint: &Endpoint) -> schema::Endpoint {
     }
 }
 
-/// Returns the address of the instance, and that of the tunnel if there is one.
+/// Returns the instance's address, and the address of the tunnel to its host if there is one.
 pub(super) fn address_and_tunnel(destination: Destination) -> (String, Option<String>) {
     let via = destination.tunnel_address().map(|via| via.to_string());
     (destination.instance_address().to_string(), via)

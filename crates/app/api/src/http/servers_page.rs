@@ -48,7 +48,8 @@ pub(super) fn render_page(snapshot: &Snapshot, now: Timestamp) -> String {
     out
 }
 
-/// Appends a line. It is escaped after formatting, so that columns keep their width on the screen.
+/// Formats `text`, HTML-escapes it, and appends it as a line. Escaping comes after formatting, so
+/// that escape sequences do not count towards the width of padded columns.
 fn push_escaped_line(out: &mut String, text: std::fmt::Arguments<'_>) {
     for character in text.to_string().chars() {
         match character {
@@ -63,8 +64,8 @@ fn push_escaped_line(out: &mut String, text: std::fmt::Arguments<'_>) {
     out.push('\n');
 }
 
-/// Formats the time since `when`, such as `1.5 hours ago`, in the largest unit of which more than
-/// one has passed. Both times are rounded to seconds first.
+/// Formats the time from `when` to `now`, such as `1.5 hours ago`. It uses the largest unit in
+/// which the value is greater than one. Both times are rounded to seconds first.
 fn format_age(when: Timestamp, now: Timestamp) -> String {
     const NANOS_PER_SECOND: i128 = 1_000_000_000;
     const AGE_UNITS: [(u32, &str); 4] = [

@@ -1,4 +1,4 @@
-//! Unbounded streaming bodies, produced by a reader that waits for the next chunk.
+//! Response bodies of unlimited length, streamed chunk by chunk from a [`ChunkSource`].
 
 use std::convert::Infallible;
 
@@ -14,9 +14,11 @@ pub(super) trait ChunkSource: Send + 'static {
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
-/// Returns a body that streams a reader's chunks and holds a watcher permit. Each chunk is
-/// requested only after the previous one was consumed. After `shutdown`, the body ends as soon as
-/// no chunk is ready.
+/// Returns a body that streams the chunks of `reader`. The body holds `permit`, which counts it
+/// towards the limit on streaming clients.
+///
+/// Each chunk is requested only after the previous one was consumed. After `shutdown`, the body
+/// ends as soon as no chunk is ready.
 pub(super) fn streaming_body(
     reader: impl ChunkSource,
     shutdown: CancellationToken,

@@ -1,9 +1,8 @@
 //! TLS for the API. The certificate and key come from files, which are reloaded when they change.
 //!
-//! If the new certificate and key are invalid or do not match, the previous pair stays in use. The
-//! two files are often renewed one after the other, and the next check then finds a matching pair.
-//! Until a valid pair has been loaded, all connections are refused rather than served in plain
-//! text.
+//! If the new certificate and key are invalid or do not match, the previous pair stays in use. A
+//! mismatch is often temporary, because the two files are renewed one after the other. Until a
+//! valid pair has been loaded, all connections are refused rather than served in plain text.
 
 use std::{
     path::{Path, PathBuf},
@@ -67,7 +66,7 @@ impl TlsTerminator {
                 // Read the request first: closing a socket with unread data resets it, and the
                 // client would lose the response.
                 let _ = stream.read(&mut [0; 4096]).await;
-                // An error means that the client has disconnected.
+                // Ignore errors: they mean that the client has disconnected.
                 let _ = stream.write_all(PLAINTEXT_RESPONSE).await;
                 let _ = stream.shutdown().await;
                 return None;
@@ -90,8 +89,8 @@ pub struct CertificateReloader {
 }
 
 impl CertificateReloader {
-    /// Loads the certificate and key now, whenever the files change, and whenever `reloads_rx`
-    /// requests a reload.
+    /// Loads the certificate and key, and reloads them whenever the files change or `reloads_rx`
+    /// requests it.
     pub async fn watch_files(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];
         let mut watcher = FileWatcher::new(&paths).with_reload_trigger(reloads_rx);

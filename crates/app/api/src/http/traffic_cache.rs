@@ -1,5 +1,5 @@
-//! Cache of the traffic summaries. All clients share one summary per time window until it expires,
-//! so many open web UIs cost the cluster no more than one.
+//! Cache of the traffic summaries. All clients share one summary per time window until it expires.
+//! So many open web UIs cause no more queries in the cluster than a single one.
 //!
 //! This cache is separate from `response_cache`, whose entries are valid as long as their catalog
 //! snapshot. Traffic changes without a new snapshot, and each summary takes a query to all hosts,

@@ -48,7 +48,7 @@ impl StaticFile {
 /// The web UI as it is served: the embedded files plus the operator's overrides.
 #[derive(Debug)]
 pub struct WebUi {
-    /// Replacements of embedded files, by file name.
+    /// The contents of the operator's files that override embedded ones, by file name.
     replacements: HashMap<&'static str, Bytes>,
     /// Hash of all files, computed when the UI is first requested.
     version: OnceLock<u64>,
@@ -70,14 +70,16 @@ impl WebUi {
         *self.version.get_or_init(hash)
     }
 
-    /// Returns the content of a file.
+    /// Returns the content of a file: the operator's override if there is one, and otherwise the
+    /// embedded text.
     pub(super) fn text(&self, file: &StaticFile) -> Bytes {
         let replacement = self.replacements.get(file.name).cloned();
         replacement.unwrap_or_else(|| Bytes::from_static(file.text().as_bytes()))
     }
 
-    /// Returns the entity tag of a file. It changes whenever any file of the page changes, and only
-    /// then: a browser must not mix files of two agent versions.
+    /// Returns the entity tag of a file. The tag is derived from all files of the web UI, so that a
+    /// browser never mixes files of two agent versions. It changes only when one of those files
+    /// changes.
     pub(super) fn etag(&self, file: &StaticFile) -> String {
         format!("\"{:016x}-{}\"", self.content_hash(), file.name)
     }

@@ -49,7 +49,8 @@ impl ChunkSource for CatalogWatchStream {
         while self.last_sent_version == Some(self.response_cache.latest().snapshot.changes) {
             self.views_rx.changed().await.ok()?;
         }
-        // The document may be of a newer snapshot than the one checked above.
+        // Record the version of the snapshot that is actually sent. It may be newer than the one
+        // checked above.
         let (bodies, content) = self.response_cache.get(self.kind, false).await;
         self.last_sent_version = Some(bodies.snapshot.changes);
         Some(content.bytes)

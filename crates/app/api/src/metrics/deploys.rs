@@ -1,4 +1,4 @@
-//! The metric of services that differ from this host's last deploy.
+//! The metric that shows which services do not run on this host as its last deploy intended.
 
 use deploy_state::ServiceStatus;
 

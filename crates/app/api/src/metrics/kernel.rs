@@ -51,7 +51,8 @@ impl Metrics {
         text.begin_family("Connections to an endpoint.")
             .counter("sidecar_kernel_connections_total")
             .add_each(&endpoints, |endpoint| endpoint.connections);
-        // Keep the names of these retired metrics, because released versions exported them.
+        // These metrics no longer have samples. Their names are still exported because released
+        // versions had them.
         for name in ["sidecar_kernel_packets_total", "sidecar_kernel_bytes_total"] {
             text.begin_family("Has no samples: direct connections are not counted by packet.")
                 .counter(name);

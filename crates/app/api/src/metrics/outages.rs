@@ -1,4 +1,5 @@
-//! Metrics of dead hosts and of the health of services, on which the packaged alerts rely.
+//! Metrics of dead hosts and of the health of services. The Prometheus alert rules that ship with
+//! sidecar rely on them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,8 +35,8 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
     let mut services = labelled_instance_counts(snapshot, &by_name);
     let omitted = services.len().saturating_sub(SERVICES_WITH_SERIES_MAX);
     if omitted > 0 {
-        // Keep the services that alerts need most: those that are down, then those with failing
-        // checks.
+        // If there are too many services, keep those that alerts need most: first the ones that are
+        // down, then the ones with failing checks.
         services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
         services.truncate(SERVICES_WITH_SERIES_MAX);
     }

@@ -6,10 +6,11 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
-/// Maximum number of endpoints that get their own time series. Each takes up to 30 lines, or 4 KiB.
+/// Maximum number of endpoints that get their own time series. Each endpoint adds up to 30 lines,
+/// or 4 KiB, to the metrics.
 const ENDPOINTS_WITH_SERIES_MAX: usize = 10_000;
 
-/// Writes all metrics of the data plane.
+/// Writes all metrics of the built-in proxy.
 pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
     let udp = plane.udp.iter().map(|port| (port, UDP_LABEL));
@@ -43,8 +44,8 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     }
 }
 
-/// Returns the endpoints that get their own series, with their labels. If there are too many, those
-/// that clients have used take priority.
+/// Returns the endpoints that get their own time series, each with its Prometheus labels. If there
+/// are too many endpoints, those to which the proxy has tried to connect take priority.
 fn endpoints_with_series<'a>(
     ports: &[(String, &'a PortStatus)],
 ) -> Vec<(String, &'a EndpointStatus)> {
@@ -165,7 +166,7 @@ fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTe
         .add_each(endpoints, |endpoint| endpoint.received_bytes);
 }
 
-/// Writes the request metrics of the endpoints in http and ws mode.
+/// Writes the request metrics of the endpoints that are proxied in `http` or `ws` mode.
 fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     let requests = endpoints.iter();
     let requests =

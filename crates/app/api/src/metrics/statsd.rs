@@ -1,9 +1,10 @@
-//! Statsd client: sends the metrics of Go Sidecar's dashboards once a second, under its names.
+//! Statsd client. Once a second, it sends the metrics that dashboards for Go Sidecar use, under Go
+//! Sidecar's metric names.
 //!
 //! Counters are sent as the increase since the last report, gauges as their current value. If a
 //! timer has several values in a second, their mean is sent with a sample rate that makes statsd
-//! count all of them (`|@0.2` for five). Sending never blocks: lost datagrams are not sent again,
-//! as is usual for statsd.
+//! count all of them (`|@0.2` for five). Sending never blocks. As is usual for statsd, lost
+//! datagrams are not sent again.
 
 use std::{
     io,
@@ -22,18 +23,20 @@ use super::Metrics;
 use net::resolver::Resolver;
 use sys::process::process_stats;
 
-/// Interval between reports.
+/// Interval at which the metrics are sent to the statsd server.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the statsd server's name is resolved again. It is also resolved after any send
 /// error other than a refused connection.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive reports without an error after which the statsd server counts as
-/// reachable. One is not enough, as a UDP error shows up only on a later send.
+/// reachable. A single success proves nothing, because a UDP socket reports an error only on a
+/// later send.
 const SUCCESSES_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const PACKET_BYTES_MAX: usize = 1400;
 
-/// All reported values: totals since the start, and current gauges.
+/// One reading of all values that are sent to statsd. Counters and timers are totals since the
+/// agent started; gauges are current values.
 #[derive(Debug, Default)]
 pub(super) struct MetricValues {
     pub(super) counters: Vec<(&'static str, u64)>,
@@ -145,7 +148,7 @@ async fn open_udp_socket(receiver: SocketAddr) -> io::Result<UdpSocket> {
     };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(receiver).await?;
-    // `try_send` succeeds only after the socket is known to be writable.
+    // Wait until Tokio knows that the socket is writable. Until then, `try_send` fails.
     socket.writable().await?;
     Ok(socket)
 }
@@ -208,7 +211,8 @@ impl Metrics {
     }
 }
 
-/// Returns the statsd lines for the changes between two readings.
+/// Returns the statsd lines of one report. `last` holds the metric values at the previous report,
+/// and `newest` the current ones.
 fn statsd_lines(last: &MetricValues, newest: &MetricValues, hostname: &str) -> Vec<String> {
     let before = |name| last.counters.iter().find(|counter| counter.0 == name);
     let counters = newest.counters.iter().filter_map(|&(name, value)| {

@@ -15,8 +15,8 @@ const EXECUTABLE_BYTES_MAX: u64 = 1 << 30;
 pub(super) struct ExecutableImage {
     /// Path of the executable file.
     pub(super) path: String,
-    /// Build ID in hexadecimal digits, by which tools find the executable with symbols; may be
-    /// empty.
+    /// The executable's build ID in hexadecimal; may be empty. Tools use it to find a copy of the
+    /// executable that has symbols.
     pub(super) build_id: String,
     /// Address range of the executable's code.
     pub(super) start: u64,

@@ -19,11 +19,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use self::{profile::Profile, samples::Sampler};
 
-/// Samples per thread and second of CPU time. It is 99 and not 100, so that sampling does not run
-/// in lockstep with periodic work, which would then be sampled always or never.
+/// Number of samples per second of a thread's CPU time. It is 99 and not 100, so that sampling does
+/// not run in lockstep with periodic work, which would then be sampled always or never.
 const SAMPLING_FREQUENCY_HZ: u64 = 99;
-/// Interval at which samples are fetched and new threads are found. The kernel's buffer holds some
-/// 60 samples per thread.
+/// Interval at which the profiler reads samples from the kernel and looks for new threads. It must
+/// be short, because the kernel's buffer holds only about 60 samples per thread.
 const SAMPLE_FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reason why there is no profile. A failed attempt has no side effects.
@@ -46,8 +46,8 @@ pub enum ProfileError {
 /// `profile.proto`.
 ///
 /// # Errors
-/// If the kernel takes no samples of the first process. Others may be missing from the profile, as
-/// they may end meanwhile.
+/// If the first process cannot be sampled. The other processes are simply left out of the profile
+/// in that case, because they may exit at any time.
 pub fn record_profile(processes: &[u32], duration: Duration) -> Result<Vec<u8>, ProfileError> {
     let (began, started) = (SystemTime::now(), Instant::now());
     let mut samplers = Vec::new();

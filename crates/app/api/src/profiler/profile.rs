@@ -107,7 +107,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// An empty profile with `frequency` samples per second of processor time.
+    /// Creates an empty profile. `frequency` is the number of samples per second of CPU time.
     pub(super) fn new(began: SystemTime, duration: Duration, frequency: u64) -> Self {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
         let mut profile = Self::default();

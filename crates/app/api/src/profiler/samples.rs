@@ -10,7 +10,8 @@ use super::{ProfileError, SAMPLING_FREQUENCY_HZ, image::ExecutableImage};
 const SAMPLE_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum number of threads to profile per process.
 const THREADS_MAX: usize = 1024;
-/// Maximum number of distinct stacks; further ones are counted as [`Stack::default`].
+/// Maximum number of distinct call stacks per process. Samples of any further stack are counted
+/// under the empty stack, [`Stack::default`].
 const STACKS_MAX: usize = 65_536;
 /// Lowest value in a call chain that is a context marker of the kernel (`PERF_CONTEXT_MAX`) and not
 /// an address.

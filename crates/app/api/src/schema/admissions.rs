@@ -14,7 +14,7 @@ pub struct Admissions {
     pub invitations: Vec<Invitation>,
     pub expulsions: Vec<Expulsion>,
     pub guests: Vec<Guest>,
-    /// Reason why this host does not have the keys of its cluster; otherwise null.
+    /// The reason why this host does not have its cluster's gossip keys; null if it has them.
     pub exclusion: Option<String>,
 }
 
@@ -98,7 +98,8 @@ pub struct JoinResponse {
 pub struct ExpelResponse {
     pub name: String,
     pub fingerprints: Vec<String>,
-    /// Whether the gossip key has changed.
+    /// Whether the cluster has changed its gossip key, so that the expelled host's key no longer
+    /// works.
     pub done: bool,
     /// Hosts that now reject the expelled host, and have stored the new gossip key.
     pub confirmed: Vec<String>,

@@ -67,7 +67,7 @@ pub struct DataPlaneInfo {
     pub stand_ins: Option<StandInDirectory>,
 }
 
-/// Status of each part of an agent.
+/// Status of each component of an agent, such as discovery, health checks and webhooks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Local")]
@@ -111,8 +111,8 @@ pub struct Settings {
     pub directory: Option<String>,
     /// Identifier of the agent's network namespace, on Linux.
     pub network: Option<String>,
-    /// Whether an environment variable with an unknown (perhaps misspelt) name seems to hold a join
-    /// line or a key. Missing if false.
+    /// Whether the agent has an environment variable with an unknown, perhaps misspelt, name whose
+    /// value looks like a join line or a gossip key. Missing if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub misnamed_key: bool,
 }
@@ -120,11 +120,11 @@ pub struct Settings {
 /// One setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Setting {
-    /// Name of the variable.
+    /// Name of the setting's environment variable.
     pub name: String,
     /// Effective value; `(hidden)` for keys, tokens and shell commands.
     pub value: String,
-    /// Source of the value: default, environment, or the flag.
+    /// Where the value comes from: the default, the environment, or a command-line flag.
     pub source: String,
 }
 

@@ -5,7 +5,7 @@ use sys::text::format_list_up_to;
 
 use super::{CauseCode, OutageCause, ServiceSummary};
 
-/// Maximum number of hosts that a cause names.
+/// Maximum number of hosts named in the text of one outage cause.
 const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
 impl OutageCause {
@@ -16,8 +16,8 @@ impl OutageCause {
 }
 
 impl ServiceSummary {
-    /// Returns the causes that the agent sent or, if there are none, derives them from the other
-    /// fields.
+    /// Returns the reasons why the service is down or degraded. If the agent sent none, they are
+    /// derived from the summary's other fields.
     pub fn causes(&self) -> Vec<OutageCause> {
         if !self.causes.is_empty() {
             return self.causes.clone();

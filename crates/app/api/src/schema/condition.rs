@@ -1,9 +1,10 @@
 //! The rule by which the CLI and the web UI show a service as down. No I/O.
 //!
-//! The rule differs in two ways from the one behind the older `state` field and the metrics:
+//! The metrics and the API's older `state` field use a simpler rule. This one differs from it in
+//! two ways:
 //!
-//! - It ignores instances that no client can reach. These are containers without labels, and copies
-//!   of a stateful service that are not on its home (the host that holds its data).
+//! - It ignores instances that no client can reach. These are containers without Sidecar labels,
+//!   and instances of a stateful service that are not on its home (the host that holds its data).
 //! - It counts a stopped service as down if the service still has callers.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -17,9 +18,12 @@ use super::{InstanceCounts, ServiceCondition, ServiceState, ServiceSummary};
 pub(crate) struct ConditionContext<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) homes: &'a Homes,
-    /// The (project, service) pairs that a running container of the same project may call. These
-    /// callers are known only from the Compose file: while a service is down, its clients wait at
-    /// its stand-in container, where no proxy counts them.
+    /// The services, as (project, service) pairs, that a running container of the same project may
+    /// call.
+    ///
+    /// They are derived from the Compose file, because the traffic statistics miss these callers.
+    /// While a service is down, its clients wait at its stand-in container, where no proxy counts
+    /// them.
     called: BTreeSet<(&'a str, &'a str)>,
 }
 
@@ -52,8 +56,8 @@ impl<'a> ConditionContext<'a> {
 }
 
 impl ServiceCondition {
-    /// Evaluates a service's condition from its listed instances. `has_failing_calls` comes from
-    /// the cluster's traffic statistics.
+    /// Evaluates a service's condition from its `instances`. `has_failing_calls` says whether the
+    /// cluster's traffic statistics show failing calls to the service.
     pub(crate) fn from_instances(
         instances: &[&Arc<Service>],
         context: &ConditionContext<'_>,

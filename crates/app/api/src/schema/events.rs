@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AgentStatus, Instance, InstanceStatus};
 
-/// A change of an instance.
+/// A change of a service instance in the catalog, such as a new status.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
     /// ID of the change, such as `62fb1a04d8f2e-17`: an identifier of the agent's current run, and
@@ -18,8 +18,8 @@ pub struct Change {
     /// Time at which this agent received the change.
     #[schemars(with = "Timestamp")]
     pub at: String,
-    /// Propagation delay from the record's timestamp (by its host's clock) until this agent
-    /// received it; null if this agent inferred the change.
+    /// Propagation delay in milliseconds: the time from the record's timestamp, which its own host
+    /// set, until this agent received the record. Null if this agent inferred the change.
     pub latency_ms: Option<f64>,
     /// Whether this agent inferred the change, for example from the death of a host.
     #[serde(default)]
@@ -42,7 +42,7 @@ pub struct Changes<C = Change> {
     pub changes: Vec<C>,
 }
 
-/// The first event of a stream.
+/// The first server-sent event that a client receives after it connects.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hello")]
 pub struct HelloEvent {
@@ -65,7 +65,7 @@ pub struct ResetEvent {
     pub last: String,
 }
 
-/// The event with the status of the agent.
+/// The server-sent event that carries the agent's current status.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Agent")]
 pub struct AgentEvent {
@@ -94,7 +94,7 @@ pub struct TrafficEvent {
 #[schemars(rename = "TrafficPort")]
 pub struct ServicePortTraffic {
     pub service_port: u16,
-    /// Name of the service; only for an entry of `named_ports`.
+    /// Name of the service. Present only in the entries of `named_ports`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
     /// True for a UDP entry of `named_ports`; otherwise missing.
@@ -114,8 +114,8 @@ pub struct History {
     /// support the query.
     pub unanswered: Vec<String>,
     pub events: Vec<ClusterEvent>,
-    /// The events of the kind `home` (a change of the host that holds a service's data), by
-    /// service. They are listed separately, since clients before 0.6.0 reject that kind.
+    /// The events of the kind `home`, by service. Each records a change of the host that holds a
+    /// service's data. They are not in `events`, because clients before 0.6.0 reject that kind.
     #[serde(default)]
     pub homes: Vec<ClusterEvent>,
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Explanation of why a service, an instance or a port is routed on a host or not.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Explanation {
-    /// The name, ID or port of the request.
+    /// The service name, instance ID or port that the request asked about.
     pub subject: String,
     /// Name of the service of the selected instances; null if there are none, or several.
     #[serde(default)]

@@ -24,7 +24,7 @@ pub struct Host {
     pub name: String,
     /// The host's gossip address (IP and port); null for a name that was never a member.
     pub address: Option<String>,
-    /// Whether it is the host of this agent.
+    /// Whether this is the host on which the responding agent runs.
     pub own: bool,
     /// `alive`: the host responds to probes, or other hosts announce its instances. `suspect`: it
     /// did not respond to a probe. `dead`: it disappeared without leaving. `left`: it has left the
@@ -74,8 +74,8 @@ pub struct ForgetHostResponse {
 }
 
 impl Host {
-    /// Returns the host's IP address. Anything else in `address` is rejected, since users paste the
-    /// result as part of a command.
+    /// Returns the IP address in the field `address`, or `None` if the field holds anything else.
+    /// Parsing is strict because the result appears in commands that users paste into a shell.
     pub fn ip(&self) -> Option<IpAddr> {
         let address = self.address.as_ref()?;
         let ip = address.parse().ok();

@@ -16,7 +16,8 @@ pub struct ClusterProblems {
     pub problems: Vec<ClusterProblem>,
     /// Notes about what could not be checked.
     pub notes: Vec<String>,
-    /// The services that a running deploy is replacing, so that their instances stop and start on purpose.
+    /// The services that a running deploy is replacing. Their instances are expected to stop and
+    /// start.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub replacing: BTreeSet<String>,
 }

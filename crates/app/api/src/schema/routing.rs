@@ -20,7 +20,8 @@ pub struct ServedRoutes {
     pub routes: Routes,
 }
 
-/// The routes that have an endpoint, and the instances that are excluded from routes.
+/// A host's routing table: the routes that have at least one endpoint, and the instances that are
+/// excluded from routes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Routing")]
 pub struct Routes {
@@ -35,7 +36,7 @@ pub struct Routes {
     pub excluded: Vec<ExcludedInstance>,
 }
 
-/// The instances that a ServicePort leads to.
+/// A route: a service port, and the instances to which its traffic is sent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Route {
@@ -49,12 +50,12 @@ pub struct Route {
     /// none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
-    /// Instances on hosts that have just stopped responding, and that clients or sticky sessions
-    /// are still waiting for. Missing if there are none.
+    /// Instances that stay in the route although their host has just stopped responding, because
+    /// clients or sticky sessions are still waiting for them. Missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<Endpoint>,
-    /// Whether the route has private ports or tunnels. The built-in proxy then serves it, whichever
-    /// data plane is configured. Missing if false.
+    /// Whether the route leads to private ports or through tunnels. Such a route is always served
+    /// by the built-in proxy, whichever data plane is configured. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
     /// Load-balancing settings. Missing unless an instance has the label `Sticky`, `SidecarBackup`
@@ -68,23 +69,24 @@ pub struct Route {
 #[serde(default)]
 #[schemars(rename = "Balancing")]
 pub struct RouteBalancing {
-    /// The value of `Sticky` that applies.
+    /// The value of the `Sticky` label that applies to the route.
     pub sticky: Option<String>,
     /// Whether open connections to an instance are closed when it fails.
     pub closes: bool,
-    /// Draining instances that keep their sessions.
+    /// Draining instances that still serve their existing sticky sessions.
     pub draining: Vec<Endpoint>,
-    /// Healthy backups that get no traffic.
+    /// Healthy backup instances that are on standby, and so get no traffic.
     pub standby: Vec<Endpoint>,
 }
 
-/// An instance in a route.
+/// An instance to which a route sends traffic.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Endpoint {
     pub hostname: String,
     pub id: String,
-    /// Address of the instance. With `via`, it is valid only on the instance's host.
+    /// Address of the instance. If `via` is present, this address is valid only on the instance's
+    /// own host.
     pub address: String,
     /// Address of the tunnel to the instance's host; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,14 +94,14 @@ pub struct Endpoint {
     pub weight: u8,
 }
 
-/// An instance that is left out of a route. It is listed only if it is alive, or if its port or
-/// mode conflicts with that of other instances.
+/// An instance that is left out of a route. An instance that is not alive is listed only if its
+/// port or mode conflicts with that of other instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Exclusion")]
 pub struct ExcludedInstance {
-    /// The service port of the route. It is 0 for a route by Compose service name, which has no
-    /// service port.
+    /// The service port of the route that excludes the instance. It is 0 if clients use that route
+    /// by Compose service name, because such a route has no service port.
     pub service_port: u16,
     /// Protocol of the route: `tcp` or `udp`.
     pub protocol: Transport,
@@ -108,12 +110,12 @@ pub struct ExcludedInstance {
     pub id: String,
     #[schemars(extend("enum" = ["port-owned", "unknown-mode", "mode-differs", "no-address", "on-loopback", "no-port", "no-key", "no-tunnel", "second-copy"]))]
     pub reason: UnroutedReason,
-    /// The reason as a sentence.
+    /// A human-readable sentence that says why the instance is excluded.
     pub explanation: String,
 }
 
 impl ExcludedInstance {
-    /// Returns whether the reason is the lack of a tunnel.
+    /// Returns whether the instance is excluded because there is no tunnel to it.
     pub(crate) fn needs_tunnel(&self) -> bool {
         matches!(
             self.reason,
@@ -143,8 +145,10 @@ pub struct BuiltinProxyStats {
     pub tunnels: Option<ProxyTunnelStats>,
 }
 
-/// Statistics of the built-in proxy's tunnels between hosts. A stream leads from another host to an
-/// instance on this host. It carries either one connection, or all UDP sessions of that host.
+/// Statistics of the built-in proxy's tunnels between hosts.
+///
+/// A tunnel carries streams, each from another host to an instance on this host. One stream holds
+/// either a single TCP connection, or all of the other host's UDP sessions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Tunnels")]
@@ -161,7 +165,7 @@ pub struct ProxyTunnelStats {
     pub to_hosts_bytes: u64,
 }
 
-/// A ServicePort of the built-in proxy.
+/// Status and traffic counters of one service port that the built-in proxy serves.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ProxyPort {
@@ -185,7 +189,8 @@ pub struct ProxyPort {
     /// Address of the client that was refused last; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_refused: Option<IpAddr>,
-    /// Up to seven other clients that were refused before, the latest last; missing if there are none.
+    /// Up to seven other clients that were refused before `last_refused`, oldest first. Missing if
+    /// there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused_earlier: Vec<IpAddr>,
     pub connect_failures: u64,
@@ -203,7 +208,7 @@ pub struct ProxyPort {
 #[serde(default)]
 pub struct ProxyEndpoint {
     pub address: String,
-    /// Address of the tunnel, as in the route; missing if there is none.
+    /// Address of the tunnel through which the endpoint is reached; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
     /// Number of open connections or, in modes http and ws, of requests in progress.

@@ -17,8 +17,8 @@ pub struct InstanceCounts {
     pub unknown: u64,
     pub draining: u64,
     pub tombstone: u64,
-    /// Number of instances on dead hosts. They are included in `tombstone`, although they were not
-    /// removed.
+    /// Number of instances on dead hosts. The count `tombstone` includes these instances too,
+    /// although they were not removed.
     pub down: u64,
 }
 
@@ -66,7 +66,7 @@ impl InstanceCounts {
     /// Headings of [`InstanceCounts::table_cells`].
     pub const TABLE_HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
 
-    /// Counts instances of a snapshot.
+    /// Counts `instances`, which belong to `snapshot`, by status.
     pub(crate) fn from_instances<'a>(
         snapshot: &Snapshot,
         instances: impl Iterator<Item = &'a std::sync::Arc<Service>>,
@@ -106,8 +106,8 @@ impl InstanceCounts {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
-    /// Returns the counts as table cells. Scripts read them by position, so `down` has no column of
-    /// its own.
+    /// Returns the counts as table cells. The count `down` has no column of its own, because a new
+    /// column would break scripts that read the cells by position.
     pub fn table_cells(self) -> [String; 5] {
         [
             self.alive,
@@ -136,8 +136,9 @@ pub struct Services {
 pub struct ServiceSummary {
     pub name: String,
     pub state: ServiceState,
-    /// The condition that the CLI and the web UI show; missing before version 0.5.0. Stopped
-    /// services whose calls fail are additionally marked `down` in the traffic summary.
+    /// The condition that the CLI and the web UI show; missing before version 0.5.0. A stopped
+    /// service whose calls fail is also down, but only the traffic summary shows that, in its field
+    /// `down`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "ServiceCondition")]
     pub condition: Option<ServiceCondition>,

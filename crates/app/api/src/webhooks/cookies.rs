@@ -12,7 +12,7 @@ const SESSION_COOKIE: &str = "sidecar-session-host";
 const COOKIES_MAX: usize = 32;
 const COOKIE_BYTES_MAX: usize = 4096;
 
-/// Cookie names and values as sent, oldest first.
+/// The cookies to send to one webhook listener, as name and value, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cookies(Vec<(String, String)>);
 

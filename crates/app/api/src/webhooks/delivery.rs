@@ -1,13 +1,13 @@
 //! Delivers changes to one webhook listener, in order, one request at a time.
 //!
 //! A failed request is retried, quickly at first and then at growing intervals, until the listener
-//! accepts it or a newer change replaces it. Every request carries the whole state. So a listener
-//! that was unavailable is up to date after the first request that it accepts.
+//! accepts it or a newer change replaces it. Every request carries the whole catalog state. So a
+//! listener that was unavailable is up to date after the first request that it accepts.
 //!
-//! The state in a request is the newest one, and may already include later changes. Receivers
-//! written for Go Sidecar drop any event that is not newer than the last state they got, even if
-//! they have not acted on that change yet. To prevent this, each event's timestamp is raised, if
-//! necessary, to just after that of the previously sent state.
+//! A request carries the newest state, which may already include later changes. Receivers written
+//! for Go Sidecar would then ignore the events for those later changes, because they drop any event
+//! that is not newer than the last state they got. To prevent this, each event's timestamp is
+//! raised, if necessary, to just after the timestamp of the previously sent state.
 
 use std::{
     sync::Arc,
@@ -28,8 +28,8 @@ use sys::{
 
 /// Request timeout, as in Go Sidecar.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delays between the first retries of a delivery. They match Go Sidecar, which gives up after
-/// them; this agent continues with `RETRY_BACKOFF`.
+/// Delays before the first retries of a failed delivery. They are the same as in Go Sidecar, which
+/// then gives up. This agent keeps retrying with `RETRY_BACKOFF`.
 const RETRY_DELAYS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,
@@ -61,8 +61,8 @@ impl Drop for WebhookWorker {
     fn drop(&mut self) {
         let url = &self.status.url;
         self.settings.status_tx.send_modify(|all| {
-            // Remove the status only if it is this worker's: a new listener with another URL may
-            // already have taken the name.
+            // Remove the status only if it belongs to this worker. A new listener with another URL
+            // may already have taken over the name.
             if all.get(&self.name).is_some_and(|other| other.url == *url) {
                 all.remove(&self.name);
             }

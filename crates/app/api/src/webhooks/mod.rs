@@ -45,7 +45,7 @@ const LISTENERS_MAX: usize = 256;
 pub struct ListenerStatus {
     /// Destination of the events, without credentials.
     pub url: String,
-    /// Number of accepted events.
+    /// Number of events that the listener has accepted.
     pub delivered: u64,
     /// Number of failed requests.
     pub failed: u64,
@@ -83,11 +83,12 @@ pub struct WebhookSettings {
     pub status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
 }
 
-/// The active listeners, each with its worker.
+/// Runs one delivery worker for each active webhook listener.
 pub struct WebhookDispatcher {
     settings: Arc<WebhookSettings>,
     configured_urls: WebhookUrls,
-    /// URL and task by name. Dropping a task aborts it.
+    /// The URL and worker task of each listener, by listener name. Dropping a task's handle aborts
+    /// the task.
     workers: HashMap<String, (String, AbortOnDropHandle<()>)>,
 }
 
@@ -97,7 +98,8 @@ impl WebhookDispatcher {
         let mut fixed = WebhookUrls::new();
         for url in &settings.urls {
             let mut name = format!("UrlListener({})", without_credentials(url));
-            // Keep names unique: two URLs may differ only in their hidden credentials.
+            // A listener's name is its URL without credentials, so two different URLs may yield the
+            // same name. Append `+` until the name is unique.
             while fixed.get(&name).is_some_and(|other| other != url) {
                 name.push('+');
             }
@@ -112,9 +114,11 @@ impl WebhookDispatcher {
         dispatcher
     }
 
-    /// Keeps the workers in line with the discovered listeners in `listeners_rx`, in addition to
-    /// the configured ones. A new listener receives nothing until the next change, as it fetches
-    /// the initial state itself.
+    /// Starts and stops workers as discovered listeners appear in and disappear from
+    /// `listeners_rx`. The configured listeners always keep their workers.
+    ///
+    /// A new listener receives nothing until the next change, because it is expected to fetch the
+    /// initial state itself.
     pub async fn run(mut self, mut listeners_rx: watch::Receiver<WebhookUrls>) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();

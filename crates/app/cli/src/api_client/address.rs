@@ -69,7 +69,7 @@ pub(crate) enum TlsTrust {
     System,
     /// The certificate authorities in this file.
     Authorities(PathBuf),
-    /// The certificate in this file, which the agent of this host uses.
+    /// Trust the certificate in this file, which is the one that this host's agent serves.
     Certificate(PathBuf),
 }
 
@@ -151,8 +151,8 @@ impl ConnectionFlags {
         }
         let token = match (&self.token_file, given, variable("SIDECAR_API_TOKEN")) {
             (Some(path), ..) => Some(read_token("--token-file", path)),
-            // The local agent requires no token from local clients, and this user may be unable to
-            // read its token file.
+            // Send no token to this host's agent. It requires none from local clients, and the
+            // current user may be unable to read its token file.
             (None, None, _) => None,
             (None, _, Some(token)) => Some(parse_token("SIDECAR_API_TOKEN", token)),
             (None, _, None) => variable(TOKEN_FILE_VARIABLE)
@@ -173,7 +173,7 @@ impl ConnectionFlags {
     }
 }
 
-/// Reads the first token of a file, which may hold more tokens, and comments.
+/// Reads the first token from a token file. The file may also hold further tokens and comments.
 fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Error> {
     let name = format!("{name}: {}", path.display());
     let text = user_file::read(path, secret_file::SECRET_FILE_BYTES_MAX);
@@ -183,7 +183,8 @@ fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Error> {
     parse_token(&name, first.unwrap_or_default())
 }
 
-/// Trims and validates a token. Errors do not repeat any part of it.
+/// Trims and validates an API token, and converts it to a header value. Error messages never
+/// contain any part of the token.
 fn parse_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
     let token = invisible::trim(text);
     let expected = match HeaderValue::from_str(&format!("Bearer {token}")) {

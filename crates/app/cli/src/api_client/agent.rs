@@ -129,7 +129,7 @@ impl AgentClient {
         ))
     }
 
-    /// Sends a GET request. `patience` is added to the default response timeout.
+    /// Sends a GET request. `extra_timeout` is added to the default response timeout.
     pub(super) async fn get_with_extra_time<T>(
         &self,
         path: &str,
@@ -141,7 +141,8 @@ impl AgentClient {
         ))
     }
 
-    /// Sends a POST request without a body. `patience` is added to the default response timeout.
+    /// Sends a POST request without a body. `extra_timeout` is added to the default response
+    /// timeout.
     pub(super) async fn post_without_body<T>(
         &self,
         path: &str,
@@ -217,7 +218,7 @@ impl AgentClient {
             .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_TIMEOUT)
             .await?;
         let mut problem = match (status, error_message(&error_body)) {
-            // The object of the command does not exist (404), or its state does not permit the
+            // The command's target does not exist (404), or is in a state that does not permit the
             // command (409).
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
@@ -267,7 +268,8 @@ impl AgentClient {
         Problem::failed("agent", what).because(reason)
     }
 
-    /// Returns an error with the address, the cause and a remedy.
+    /// Returns the error for an agent that cannot be reached. It names the address, the cause and a
+    /// remedy.
     fn unreachable_error(&self, error: &HttpError) -> Error {
         let refused = match self.endpoint.chosen_by {
             None => {

@@ -57,7 +57,7 @@ struct EventParser {
     pending: ServerSentEvent,
 }
 
-/// An event exceeds the maximum length.
+/// Error for a server-sent event that is longer than `EVENT_BYTES_MAX`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
 struct EventTooLong;

@@ -25,7 +25,8 @@ const PROXY_PROBE_EXTRA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Extra timeout for `/api/v2/explain`: the agent may queue the request, and query Docker or other
 /// hosts.
 const EXPLAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
-/// Extra time for traffic statistics and problems: the agent waits for hosts that do not respond.
+/// Extra timeout for requests for traffic statistics and cluster problems. To answer them, the
+/// agent queries all hosts and waits for any that do not respond.
 const TRAFFIC_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra timeout for the agent to ask all other hosts where the data of stateful services is.
 pub(super) const HOMES_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +46,7 @@ pub(crate) struct InstanceFilter<'a> {
 pub(crate) struct WaitCondition<'a> {
     pub(crate) version: Option<&'a str>,
     pub(crate) count: Option<u16>,
-    /// Whether to wait for the opposite: that no host routes to the instances.
+    /// Whether to wait until no host routes to the instances, instead of until all hosts do.
     pub(crate) is_gone: bool,
 }
 
@@ -91,7 +92,8 @@ impl AgentClient {
         self.get("/api/v2/routes").await?.deserialize()
     }
 
-    /// Fetches the address at which the routes are served. Fails if there is none.
+    /// Fetches the IP address at which the agent's host serves the service ports. Fails if there is
+    /// none.
     pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Error> {
         #[derive(Deserialize)]
         struct BindIpResponse {
@@ -181,7 +183,8 @@ impl AgentClient {
             .deserialize()
     }
 
-    /// Waits until all hosts confirm that the instances with this name or ID meet `goal`.
+    /// Waits until all hosts confirm that the instances selected by `selector`, a name or an ID,
+    /// meet `condition`.
     pub(crate) async fn wait(
         &self,
         selector: &str,
@@ -245,8 +248,8 @@ impl AgentClient {
         deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 
-    /// Fetches each host's inventory of a project's data; `None` if the agent is of an earlier
-    /// version.
+    /// Fetches from each host the list of a project's containers and data. Returns `None` if the
+    /// agent is too old to support the request.
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
         deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
@@ -259,7 +262,7 @@ pub fn watch_url(address: SocketAddr) -> String {
     format!("http://{address}/api/watch?by_service=false")
 }
 
-/// Reads a response; `None` if the agent's version lacks the path.
+/// Deserialises a response. Returns `None` if the agent is too old to have the requested endpoint.
 fn deserialize_if_supported<T: DeserializeOwned>(
     response: Result<JsonResponse<T>, Error>,
 ) -> Result<Option<T>, Error> {

@@ -14,8 +14,8 @@ pub(crate) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Retries `attempt` until the deadline, as long as `is_passing` considers its error transient.
-    /// Returns the last result.
+    /// Calls `attempt` until it succeeds or the timeout expires. An error for which `is_transient`
+    /// returns false ends the retries at once. Returns the last result.
     pub(crate) async fn run<T, E>(
         self,
         mut attempt: impl AsyncFnMut() -> Result<T, E>,

@@ -21,7 +21,8 @@ use crate::api_client::{
 
 /// Extra time for the agent to ask the hosts that grant the deploy lock.
 const DEPLOY_LOCK_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
-/// Extra time for the agent to query Docker, and then all hosts for their traffic statistics.
+/// Extra timeout for a deploy status request. The agent first queries Docker, and then asks all
+/// hosts for their traffic statistics.
 const DOCKER_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AgentClient {

@@ -54,7 +54,7 @@ fn response(status: u16, body: &str) -> String {
     format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
-/// Returns the options that select the agent.
+/// Returns the command-line flags that make a command connect to `agent`.
 pub(crate) fn connection_flags_for(agent: &AgentClient) -> ConnectionFlags {
     let mut connection = ConnectionFlags::default();
     connection.addr = Some(agent.endpoint.address.to_string());

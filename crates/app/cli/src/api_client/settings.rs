@@ -38,11 +38,12 @@ impl AgentSettings {
         }
     }
 
-    /// Returns the agent's configuration, without its keys and tokens. Variables that are not
-    /// settings, such as those of a pod, come from `environment`.
+    /// Builds a configuration from the agent's settings. It lacks the agent's keys and tokens,
+    /// which the API hides. Variables that are not settings, such as those that Kubernetes sets in
+    /// a pod, come from `environment`.
     ///
     /// # Errors
-    /// If the agent has another version with settings that this version cannot parse.
+    /// If the agent runs another version, and has settings that this version cannot parse.
     pub(crate) fn config(
         &self,
         environment: &BTreeMap<String, String>,
@@ -58,8 +59,8 @@ impl AgentSettings {
                 variables.insert(name.clone(), setting.value.clone());
             }
         }
-        // Use the agent's node name as the host name, since the node name defaults to the name of
-        // the agent's host.
+        // Building the configuration needs the name of the agent's host, which the API does not
+        // report. Use the agent's node name instead, since that defaults to the host name.
         let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
         let mut config =
             Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, hostname)?;
@@ -146,9 +147,11 @@ impl LocalAgent {
         })
     }
 
-    /// Returns the configuration of this process, but with the default directories of the running
-    /// agent, which may run as another user. A configuration with a different gossip port keeps its
-    /// own defaults, because it is meant for a second agent.
+    /// Returns the configuration of this process, but with the running agent's default directories.
+    /// They can differ from this process's, because the agent may run as another user.
+    ///
+    /// If the configuration has a different gossip port than the agent, it is meant for a second
+    /// agent, and keeps its own defaults.
     pub(crate) fn resolve_config(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
         let config = flags
             .resolve_with_directories(ResolvePurpose::Agent, &self.settings.user_directories());

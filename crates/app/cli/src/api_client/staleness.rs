@@ -11,8 +11,8 @@ pub(crate) fn warn_if_stale(overview: &Overview) {
     }
 }
 
-/// Adds `"stale":true` to a non-empty JSON object if the catalog may be stale, because scripts do
-/// not read standard error.
+/// Adds `"stale":true` to `document`, a non-empty JSON object, if the agent's catalog may be stale.
+/// Scripts need this field because they do not see the warning on standard error.
 pub(crate) fn mark_if_stale(document: &str, overview: &Overview) -> String {
     match overview.status.staleness_warning() {
         Some(_) => document.replacen('{', r#"{"stale":true,"#, 1),

@@ -37,17 +37,18 @@ impl<'a> ResolvedArgument<'a> {
     pub(crate) async fn look_up(agent: &AgentClient, argument: &'a str) -> Self {
         let mut named = NameLookupResponse::default();
         if !is_container_id(argument) && argument.parse::<u16>().is_err() {
-            // Ignore errors: an older agent cannot look up containers, and the command's own
-            // request reports other failures.
+            // Ignore errors. An older agent cannot look up containers at all, and any other failure
+            // will recur in the command's main request, which reports it.
             named = agent.look_up_name(argument).await.unwrap_or_default();
         }
         Self { argument, named }
     }
 
-    /// Returns the container that the argument selects, unless it selects a service.
+    /// Returns the container that the argument selects. Returns `None` if the argument selects a
+    /// service, even if a container has the same name.
     pub(crate) fn container(&self) -> Option<&Container> {
-        // Also compare the container's service name, because a container that has just started may
-        // have no announced instance yet.
+        // The argument also counts as a service name if it equals the name of the container's
+        // service. A container that has just started may have no announced instance yet.
         let is_service =
             |container: &Container| self.named.instances > 0 || container.service == self.argument;
         self.container_with_name()
@@ -59,13 +60,15 @@ impl<'a> ResolvedArgument<'a> {
         self.named.container.as_ref()
     }
 
-    /// Returns the removed container that had this name, unless the argument selects a service.
+    /// Returns the removed container that had the argument as its name. Returns `None` if the
+    /// argument selects a service.
     pub(crate) fn removed_container(&self) -> Option<&Container> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.argument)
     }
 
-    /// Whether no service and no container has this name yet.
+    /// Returns whether the argument is a name, not a container ID, and no service or container has
+    /// that name yet.
     pub(crate) fn is_unknown_name(&self) -> bool {
         !is_container_id(self.argument)
             && self.named.instances == 0
@@ -82,8 +85,8 @@ impl<'a> ResolvedArgument<'a> {
         }
     }
 
-    /// Returns the ID of the container that the argument may select, whether or not it is an
-    /// instance.
+    /// Returns the container ID that the argument selects, if any. The container need not be
+    /// announced as an instance.
     pub(crate) fn container_id(&self) -> Option<&str> {
         Some(self.selector()).filter(|selector| is_container_id(selector))
     }
@@ -114,7 +117,7 @@ impl<'a> ResolvedArgument<'a> {
     }
 }
 
-/// Whether `word` is a container ID in the short or full form that Docker prints.
+/// Returns whether `argument` is a container ID in the short or full form that Docker prints.
 fn is_container_id(argument: &str) -> bool {
     [SHORT_ID_CHARS, FULL_ID_CHARS].contains(&argument.len())
         && argument.bytes().all(|byte| byte.is_ascii_hexdigit())

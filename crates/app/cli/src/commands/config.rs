@@ -37,8 +37,9 @@ pub async fn print_config(
         .any(|finding| finding.state == FindingStatus::Failed);
     let agent = LocalAgent::find().await;
     let outcome = match &service {
-        // Fail even if every value is valid, as when the agent would ignore the join line in the
-        // settings and so would not join its cluster.
+        // A failed finding is an error even if every setting has a valid value. For example, the
+        // settings may hold a join line that the agent would ignore, so that it would not join its
+        // cluster.
         Some(service) if has_failed => service.resolve_config().and(Err(Vec::new())),
         Some(service) => service.resolve_config(),
         None => agent

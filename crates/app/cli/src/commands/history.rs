@@ -168,8 +168,8 @@ fn describe_incident(incident: &EventKind, output: &Output) -> String {
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",
             (Status::Unknown, Status::Unhealthy) => "not ready yet",
-            // A tombstone always means removal here, because the history omits the instances that
-            // died with their host.
+            // In the history, a tombstone always means that the instance was removed. Instances
+            // that went down with their host get no events of their own.
             (_, Status::Tombstone) if output.is_terminal() => "gone",
             (_, Status::Tombstone) => "removed",
             (Status::Tombstone, _) => {

@@ -151,8 +151,8 @@ fn is_stateless_project_instance(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| !part.data)
 }
 
-/// Whether the service's home (the host with its data) runs it with plain Compose, as after
-/// `sidecar compose --off`. Such a container is not announced as an instance.
+/// Returns whether the service runs with plain Compose on its home (the host with its data), as it
+/// does after `sidecar compose --off`. Such a container is not announced as an instance.
 async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;
@@ -185,7 +185,7 @@ fn other_hosts_running(instances: &[Instance], service: &str, home: &str) -> Vec
     hosts.filter(|host| host != home).collect()
 }
 
-/// Describes a change of home, and how to undo it.
+/// Returns the output lines that describe a change of a service's home, and say how to undo it.
 pub(super) fn home_change_lines(change: &HomeChange, instances: &[Instance]) -> Vec<String> {
     let service = &change.service;
     let mut lines = Vec::new();

@@ -1,8 +1,8 @@
 //! Implements the traits through which the crates `compose` and `multi_host` use this host's agent
 //! and terminal.
 //!
-//! Each request looks up the agent again, because the agent may restart during a `sidecar up`
-//! session, when the host joins the cluster.
+//! Each request looks up the agent again. The agent restarts when its host joins the cluster, which
+//! can happen in the middle of a `sidecar up` session.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::{
     terminal::{finding, output::print_message, text::printable_log},
 };
 
-/// Retry policy for an agent that has just started.
+/// Retry policy for waiting until an agent that has just started is ready.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     timeout: Duration::from_secs(10),
     interval: Duration::from_millis(100),
@@ -49,7 +49,7 @@ const AGENT_RESTART_RETRY: RetryPolicy = RetryPolicy {
     interval: Duration::from_millis(200),
 };
 
-/// How long the agents keep events.
+/// How long the agents keep the events of their history.
 const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) const CONSOLE: Console = Console {
@@ -89,8 +89,8 @@ impl Cluster for ConnectionFlags {
             return Err(problem.into());
         };
         let all = agent.instances().await?;
-        // Locks for one-off jobs need Docker discovery: without it, the agent cannot see a job
-        // exit.
+        // The agent can provide locks for one-off jobs only if it uses Docker discovery. Without
+        // that, it cannot see when a job exits.
         let has_locks = directory.locks && {
             let local = agent.local_status().await?;
             local.sources.contains_key(SourceName::Docker.as_str())
@@ -211,8 +211,9 @@ impl MemberAgent for ConnectionFlags {
 
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = AgentClient::from_connection(self)?;
-        // Check two sources. The traffic statistics cover only the last minute, whereas
-        // `called_ports` covers the container's whole life, but only while it runs.
+        // Look for calls in two places, because each has a gap. The traffic statistics cover only
+        // the last minute. `called_ports` covers the container's whole life, but is available only
+        // while the container runs.
         let traffic = agent.recent_traffic(service).await?.services;
         let mut instances = traffic.iter().flat_map(|service| &service.instances);
         let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);

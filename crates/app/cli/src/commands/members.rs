@@ -102,8 +102,8 @@ fn last_heard_text(host: &Host, now: &str) -> String {
     }
 }
 
-/// Returns a host's cell in the TROUBLE column, which shows what the other columns do not: the
-/// number of instances that are down, or else the services whose calls fail on that host.
+/// Returns a host's cell in the TROUBLE column. The cell shows the number of the host's instances
+/// that are down. If there are none, it names the services whose calls fail on that host.
 fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
     match host.instances.down {
         0 => failing
@@ -131,7 +131,8 @@ fn version_cell(host: &Host, all: &[Host]) -> String {
 
 fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
     let problem_cells = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
-    // Most clusters need none of these optional columns.
+    // Show the optional columns only if some host has a value for them. In most clusters, no host
+    // does.
     let has_problems = problem_cells.iter().any(|problem| !problem.is_empty());
     let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
     let has_places = hosts.iter().any(|host| !locality_text(host).is_empty());
@@ -139,7 +140,7 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
     headings.extend(InstanceCounts::TABLE_HEADINGS);
-    // Add new columns only from here on: scripts read the earlier ones by position.
+    // Append new columns after this point. Scripts read the columns before it by position.
     headings.push("VERSION");
     headings.extend(has_keys.then_some("FINGERPRINT"));
     headings.extend(has_problems.then_some("TROUBLE"));

@@ -103,9 +103,9 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
     }
 }
 
-/// Runs a command to completion. `whole` returns the clap definition of the whole command line.
-/// `advice` is [`workstation_advice`], passed in so that the minimal build does not link the parser
-/// of `sidecar.yaml`.
+/// Runs a command to completion. `root_command` returns the clap definition of the whole command
+/// line. `advice` is [`workstation_advice`], passed in so that the minimal build does not link the
+/// parser of `sidecar.yaml`.
 ///
 /// # Errors
 /// If the command fails.

@@ -15,16 +15,18 @@ const NON_HTTP_PORTS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];
 
-/// Splits a service's name into its Compose project and its Compose service name; `None` if it is
-/// in no project. Agents of 0.4.0 do not report the project, so a service with named ports also
-/// counts as being in one.
+/// Splits a service's name into its Compose project and its Compose service name. Returns `None` if
+/// the service belongs to no project.
+///
+/// Agents of version 0.4.0 do not report the project. So a service also counts as part of a project
+/// if it has named ports (ports that are reached by Compose service name).
 pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)
 }
 
-/// Returns the names of the services that the argument `word` selects. It is tried as a full
-/// service name first, then as a project name, and then as a Compose service name.
+/// Returns the names of the services that the command-line argument `selector` selects. It is tried
+/// as a full service name first, then as a project name, and then as a Compose service name.
 pub(super) fn select_services<'a>(selector: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
     let project = selector.strip_suffix('/').unwrap_or(selector);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
@@ -48,8 +50,9 @@ pub(super) fn mixed_proxy_modes_note(service: &ServiceSummary) -> Option<String>
     (!hosts.is_empty()).then(|| format!("--http is missing on {}", abbreviated_list(&hosts)))
 }
 
-/// Returns one hint per project to switch to `http` mode, if the project has services in `tcp` mode
-/// that may speak HTTP. Only services that pass `is_shown` are considered.
+/// Returns hints that suggest the proxy's `http` mode. A project gets one hint if it has services
+/// in `tcp` mode that may speak HTTP. Only services for which `is_shown` returns true are
+/// considered.
 pub(super) fn http_mode_hints(
     all: &[ServiceSummary],
     is_shown: &dyn Fn(&str) -> bool,
@@ -72,9 +75,9 @@ pub(super) fn http_mode_hints(
         let listed = abbreviated_list(&Vec::from_iter(
             services.iter().map(|(name, _)| name.to_string()),
         ));
-        // Name a service in the suggested command only if it is the only candidate, or if some
-        // hosts already run it in `http` mode. Otherwise only the operator knows which services
-        // speak HTTP.
+        // The suggested command names a specific service only in two cases: the service is the only
+        // candidate, or some hosts already run it in `http` mode. In other cases only the operator
+        // knows which services speak HTTP.
         let mixed = services
             .iter()
             .find(|(_, service)| !service.tcp_hosts.is_empty());

@@ -28,7 +28,8 @@ pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
 
 /// Returns a warning if this host's agent serves its API at a public address without a token.
 pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
-    // An older agent does not report `closed_to_public`, so check its setting too.
+    // Also check the agent's setting for read tokens, because an older agent does not report
+    // `closed_to_public`.
     let token_reads = settings
         .value("SIDECAR_API_TOKEN_READS")
         .and_then(parse_bool);
@@ -52,8 +53,8 @@ pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) 
     Some(problem.with_command(format!("SIDECAR_HTTP_BIND={loopback}")))
 }
 
-/// Returns a public address that reaches a socket bound to `bound`, on a host with the addresses
-/// `own`.
+/// Returns a public IP address at which a socket bound to `bound` can be reached, if there is one.
+/// `own` are the addresses of the host's interfaces.
 fn public_address(bound: IpAddr, own: &[IpAddr], advertised: Option<IpAddr>) -> Option<IpAddr> {
     let bound = bound.to_canonical();
     if bound.is_loopback() {
@@ -65,7 +66,7 @@ fn public_address(bound: IpAddr, own: &[IpAddr], advertised: Option<IpAddr>) -> 
     let direct = own.iter().copied().filter(|_| bound.is_unspecified());
     // An advertised address that no interface has is forwarded by NAT, possibly with all its ports.
     let forwarded = advertised.filter(|ip| !own.contains(ip));
-    // A socket at `::` accepts IPv4, too.
+    // A socket that is bound to `::` accepts IPv4 connections too.
     let has_family = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
     let mut candidates = direct.chain(forwarded);
     candidates.find(|ip| is_public(*ip) && has_family(ip))

@@ -8,7 +8,7 @@ use sys::text::values::parse_duration;
 
 use super::drain::parse_duration_up_to;
 
-/// Maximum value of the duration flags.
+/// Longest duration that the flags `--timeout` and `--watch` accept.
 const DURATION_FLAG_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a deploy.

@@ -74,8 +74,9 @@ impl StatusFilter {
         }
     }
 
-    /// Whether an instance that the API returned for [`Self::api_status`] matches this filter. Only
-    /// `Down` is narrower than its API status.
+    /// Returns whether an instance matches this filter, given that it already has the status
+    /// [`Self::api_status`]. Only `Down` needs this extra test, because the API reports such
+    /// instances as tombstones.
     fn includes(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
@@ -214,7 +215,7 @@ impl ListingPrinter<'_> {
         Ok(true)
     }
 
-    /// Prints the services, or those with these `names`.
+    /// Prints the services in `names`, or all services if it is `None`.
     async fn print_services(
         &mut self,
         document: &JsonResponse<Services>,
@@ -298,13 +299,14 @@ impl ListingPrinter<'_> {
     }
 }
 
-/// Warns about services that this host needs but that are missing from the table, if they belong to
-/// one of the listed projects.
+/// Warns about services that this host needs but that are missing from the table. Only the projects
+/// of the `listed` services are considered.
 async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
-    // Ignore errors: the table is complete without the agent's problems.
+    // If the agent's problems cannot be fetched, print no warnings. The table is complete without
+    // them.
     for problem in agent.local_status().await.unwrap_or_default().problems {
         let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
         if problem.code == Some(ProblemCode::MissingService)
@@ -318,8 +320,8 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
     }
 }
 
-/// Prints a warning for each service that is down and that one of these removed `instances`
-/// belonged to.
+/// Takes a list of removed `instances`, and prints a warning for each of their services that is
+/// down.
 async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
@@ -389,7 +391,7 @@ pub(super) async fn describe_failed_checks<'a>(
     of_service.collect()
 }
 
-/// Returns the error for an empty result.
+/// Returns the error for a listing in which no service or instance matches the options.
 fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
@@ -455,8 +457,8 @@ fn services_table(
     table
 }
 
-/// Returns why a service is down or degraded, or that its calls fail. `check` describes a failed
-/// health check.
+/// Returns a text that says why a service is down or degraded, or that calls to it fail. `check` is
+/// the description of one of its failed health checks.
 pub(super) fn format_causes(
     service: &ServiceSummary,
     check: Option<&String>,
@@ -513,9 +515,9 @@ fn instances_table(
     table
 }
 
-/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the
-/// instance's address. A private port gets a marker, which is appended without a space because
-/// spaces separate the ports.
+/// Formats a space-separated list of ports such as `10080→10.0.0.1:8300/tcp`. Each entry has the
+/// service port, if there is one, and the instance's address. The marker of a private port is
+/// appended without a space, so that the entry stays one word.
 fn format_ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {

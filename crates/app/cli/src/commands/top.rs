@@ -29,7 +29,8 @@ use crate::{
     },
 };
 
-/// Delay after a failed request, and the minimum delay after a successful one.
+/// Minimum delay between two requests for traffic statistics. After a failed request, this is the
+/// exact delay.
 const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of projects that get a hint to switch to `http` mode, so that the table keeps
 /// most of the screen.
@@ -69,8 +70,8 @@ enum SortColumn {
 #[derive(Debug)]
 struct TrafficSnapshot {
     summary: TrafficSummary,
-    /// The services that are down. They are listed separately because their ports may be closed,
-    /// and then they have no traffic to show.
+    /// The names of the services that are down. They need their own list because they may be
+    /// missing from `summary`: a service whose ports are closed has no traffic.
     down: Vec<String>,
     /// Hints that suggest switching services to the proxy's `http` mode.
     hints: Vec<String>,
@@ -203,7 +204,7 @@ async fn run_live_view(
     }
 }
 
-/// Returns the next choice, and the first one after the last.
+/// Returns the choice that follows `current`, wrapping around at the end.
 fn next_in_cycle<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     let position = choices.iter().position(|choice| *choice == current);
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
@@ -237,8 +238,8 @@ fn build_frame(sample: &TrafficSnapshot, sort: SortColumn, width: usize) -> Scre
     ScreenFrame { head, rows }
 }
 
-/// Returns the notes to show with the table. They name the failing services, whose rows may be off
-/// screen, and then say which statistics are missing.
+/// Returns the notes to show with the table. The first notes name the failing services, because
+/// their rows may be off screen. The others say which statistics are missing.
 fn failure_and_missing_stats_notes(
     TrafficSnapshot {
         summary,
@@ -322,8 +323,8 @@ fn traffic_table(summary: &TrafficSummary, sort: SortColumn) -> Table {
     table
 }
 
-/// Draws a sparkline in which each bar is the sum of two consecutive rates. The lowest bar is used
-/// only for zero.
+/// Returns a sparkline in which each bar shows the sum of two consecutive rates. The lowest bar is
+/// used only for zero.
 fn sparkline(rates: &[f64]) -> String {
     let sums = Vec::from_iter(rates.chunks(2).map(|pair| pair.iter().sum::<f64>()));
     let highest = sums.iter().copied().fold(f64::MIN_POSITIVE, f64::max);

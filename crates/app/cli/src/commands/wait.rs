@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// Longest wait, as in the API.
+/// Maximum of `--timeout`. The API has the same limit.
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Interval between lookups of a container that does not exist yet.
 const CONTAINER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,8 +132,8 @@ async fn suggest_full_names(agent: &AgentClient, argument: &str) {
     }
 }
 
-/// Returns the ID of the container with this name, once there is one: Compose may still be pulling
-/// its image.
+/// Waits until a container with this name exists, and returns its ID. The container may appear late
+/// because Compose is still pulling its image.
 async fn await_container(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(CONTAINER_LOOKUP_INTERVAL).await;
@@ -152,8 +152,8 @@ impl Options {
         }
     }
 
-    /// Returns a message if the argument also names a container that the result does not cover, in
-    /// case the user meant that container.
+    /// Returns a message if the argument is also the name of a container that is not among the
+    /// instances waited for. The user may have meant that container.
     fn ambiguity_notice(
         &self,
         subject: &ResolvedArgument<'_>,
@@ -180,7 +180,7 @@ impl Options {
     }
 
     fn outcome_lines(&self, waited: &WaitResponse, output: &Output) -> Vec<String> {
-        // Name the instances as the user did, such as `orders 1.4.2`.
+        // Describe the instances in the user's own words, such as `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
         let (subject, timeout) = (printable(&subject), format_duration(self.timeout));

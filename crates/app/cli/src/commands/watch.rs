@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// First and longest delay between attempts to reconnect.
+/// Backoff between attempts to reconnect to the agent's event stream.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Message shown for a `reset` event, by which the agent says that this client has missed changes.
 const MISSED_CHANGES_MESSAGE: &str =
@@ -100,14 +100,15 @@ impl Options {
     }
 }
 
-/// Host name and ID of each instance on a dead host. They are tracked here because a change event
-/// looks the same whether the host died or left.
+/// The host name and ID of each instance on a dead host. The command tracks them itself, because a
+/// change event looks the same whether the instance's host died or left.
 #[derive(Debug, Default)]
 struct DownInstances(BTreeSet<(String, String)>);
 
 impl DownInstances {
-    /// Marks the changed instance as down if its host is dead. Returns whether the instance was
-    /// down before this change; that matters only if its previous status was `Tombstone`.
+    /// Marks the instance in `change` as down if its host is dead. Returns whether the instance was
+    /// down before this change. The result is meaningful only if the instance's previous status was
+    /// `Tombstone`.
     async fn track_change(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());

@@ -16,12 +16,14 @@ use crate::packaged::SETTINGS_FILE;
 
 const PROJECT_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 const PROJECT_FILE_BYTES_MAX: u64 = 16 << 20;
-/// Variables that select an agent.
+/// The environment variables with which the user can select an agent.
 const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 
-/// Returns the problem to report instead of an unreachable agent. `None` if the user selected an
-/// agent, if this machine has one, or if the working directory is not in a project with a
-/// `sidecar.yaml`.
+/// Returns advice to run the command on one of the project's hosts, to show in place of the error
+/// that no agent is reachable.
+///
+/// Returns `None` if the user selected an agent, if this machine has one, or if the working
+/// directory is not in a project with a `sidecar.yaml`.
 pub fn workstation_advice() -> Option<Problem> {
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let has_agent =
@@ -34,8 +36,9 @@ pub fn workstation_advice() -> Option<Problem> {
     run_on_host_advice(&env::current_dir().ok()?, &args)
 }
 
-/// Finds `sidecar.yaml` in `start` or above. The search ends at a Compose file, which may belong to
-/// another project.
+/// Finds `sidecar.yaml` in the directory `start` or one of its ancestors. The search stops at the
+/// first directory with a Compose file, because a `sidecar.yaml` above that may belong to another
+/// project.
 pub(super) fn find_project_file(start: &Path) -> Option<PathBuf> {
     for directory in start.ancestors() {
         let first = |names: &[&str]| {
@@ -59,8 +62,8 @@ fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
         | "wait" | "drain" | "undrain" => ("ssh", "sidecar"),
         "top" => ("ssh -t", "sidecar"),
         "invite" | "expel" | "join-token" => ("ssh -t", "sudo sidecar"),
-        // Suggest nothing for the other commands: they act on this machine, and `join` has a secret
-        // argument that must not be printed.
+        // Do not suggest running the other commands over SSH, because they act on this machine. In
+        // addition, `join` has a secret argument that must not be printed.
         _ => return None,
     };
     let file = find_project_file(directory)?;
@@ -68,7 +71,8 @@ fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
     let text = user_file::read(&file, PROJECT_FILE_BYTES_MAX).ok()?;
     let settings = Settings::parse(&name, &text);
     let destination = shell_quote(&settings.hosts.first()?.0);
-    // Quoted twice: for the local shell, and for the remote one.
+    // Quote each argument twice: once for the local shell, and once for the shell on the remote
+    // host.
     let args = Vec::from_iter(args.iter().map(|arg| shell_quote(&shell_quote(arg)))).join(" ");
     let problem = Problem::failed("agent", "no agent is running on this machine")
         .fix(format!("run the command on a host from {name}"))

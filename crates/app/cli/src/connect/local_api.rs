@@ -93,8 +93,8 @@ impl LocalApi {
         self.api.views_rx.borrow().catalog.hostname.to_string()
     }
 
-    /// Serves the API at `wanted`, or else at any free port: an agent or another guest may run on
-    /// this machine.
+    /// Serves the API at the address `wanted`. Falls back to any free port, because an agent or
+    /// another guest on this machine may already use that address.
     pub(super) async fn start(self, wanted: SocketAddr) {
         let bound = match TcpListener::bind(wanted).await {
             Ok(listener) => Ok(listener),
@@ -123,15 +123,18 @@ impl LocalApi {
     }
 }
 
-/// Confirms each routing request of `sidecar wait` at once. A request arrives only after this
-/// process's own routes meet the condition, and `sidecar connect` does not ask other hosts.
+/// Responds to the requests for routing confirmations that `sidecar wait` causes, by confirming
+/// each at once.
+///
+/// No further check is needed. A request arrives only after this process's own routes meet the wait
+/// condition, and `sidecar connect` does not ask other hosts.
 async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>) {
     while let Some(request) = routing_rx.recv().await {
         let own = Confirmation {
             host: host.clone(),
             after: Duration::ZERO,
         };
-        // The client may have disconnected.
+        // Ignore a failure to reply: the client may have disconnected.
         let _ = request.applied_tx.send(AckResult {
             confirmed: vec![own],
             ..AckResult::default()

@@ -24,7 +24,7 @@ use crate::api_client::{
 /// Interval at which the agent is polled for services and routes. It does not delay changes of
 /// individual instances, because the agent's proxy applies those itself.
 const AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for an agent that has just started to have its routes.
+/// How long to wait until an agent that has just started has its routes.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The agent of this host, whose proxy serves the forwarded ports.
@@ -33,7 +33,8 @@ pub(super) struct LocalMemberAgent {
     agent: AgentClient,
     pub(super) hostname: String,
     plane: DataPlaneInfo,
-    /// The project ports that the agent's proxy serves for this process, with their addresses.
+    /// The ports of Compose services for which this process has handed a socket to the agent's
+    /// proxy. Each entry has the service name, the port, and the socket's address.
     shared_ports: Vec<(String, PortKey, SocketAddr)>,
 }
 
@@ -78,7 +79,8 @@ impl LocalMemberAgent {
                 Err(failure) if published.is_none() && started.elapsed() > AGENT_START_TIMEOUT => {
                     return failure;
                 }
-                // Keep the ports while the agent is unavailable: its proxy outlives it.
+                // Keep the local ports open while the agent is unavailable, because the agent's
+                // proxy process keeps serving without it.
                 Err(_) => {}
             }
             tokio::time::sleep(AGENT_POLL_INTERVAL).await;
@@ -87,8 +89,9 @@ impl LocalMemberAgent {
 
     async fn fetch_services(&self) -> Result<Vec<MemberService>, Error> {
         let overview = self.agent.overview().await?;
-        // Fail while the agent is still starting. It reports no routes yet, although its proxy
-        // still serves those of the previous agent.
+        // Fail while the agent is still starting, so that the local ports stay as they are. A
+        // starting agent reports no routes, although its proxy still serves those of the previous
+        // agent.
         let mut pending = overview.status.awaited.iter();
         if let Some(part) = pending
             .find(|part| !["proxy", View::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str()))
@@ -172,8 +175,9 @@ impl LocalMemberAgent {
     }
 }
 
-/// Returns the metrics scrape port of a Compose service, if the user asked to forward that port
-/// number. It needs this special case because it is not in the service's `ports`.
+/// Returns the port from which a Compose service's metrics are scraped, if the user asked to
+/// forward that port number. This port needs special handling because the service's `ports` do not
+/// include it.
 fn forwarded_metrics_port(
     service: &str,
     ports: &[MemberPort],

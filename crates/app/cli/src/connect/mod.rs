@@ -46,8 +46,8 @@ use self::{
 };
 use crate::terminal::{Output, output::print_message};
 
-/// How long to wait for the first contact with a cluster member before running the command after
-/// `--`. Without such a command, the wait is unlimited.
+/// How long to wait for the first contact with a cluster member if a program is given after `--`.
+/// Without such a program, `sidecar connect` waits indefinitely.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of traffic samples that wait to be sent to a cluster member.
 const QUEUED_TRAFFIC_SAMPLES_MAX: usize = 16;
@@ -178,8 +178,8 @@ fn local_proxy(
 ) -> (BuiltinPlane, PlaneRunner) {
     options.limits.drain_deadline = Duration::ZERO;
     let planes = PlaneRunner {
-        // The proxy's own problem reports suggest fixes meant for an agent's host. This command
-        // shows its own fixes in the port table instead.
+        // Turn off the proxy's own problem reports, whose fixes are meant for a host with an agent.
+        // This command shows suitable fixes in its table of ports instead.
         reports_problems: false,
         ..PlaneRunner::new(outputs.proxy_views_tx.subscribe(), shutdown)
     };
@@ -281,9 +281,9 @@ fn rejection_error(rejection: Rejection) -> Error {
 /// because the program would reach that process instead of the service.
 fn require_usable_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
-    // Count a port as taken only if another process occupies it. If two services of the cluster
-    // want the same port number, the one that loses is not served at that number on any host, so
-    // that conflict does not count.
+    // Count a port as taken only if another process occupies it. A port number can also be taken
+    // because two services of the cluster want it. That is not an error here, because no host
+    // serves the losing service at that number either.
     let is_foreign = |port: &GuestPort| {
         let mut same = ports
             .iter()

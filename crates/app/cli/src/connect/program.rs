@@ -18,8 +18,8 @@ use tokio::{
 
 use crate::terminal::output::print_message;
 
-/// The shell's exit codes for a program that cannot be run or found, and the base for one killed by
-/// a signal.
+/// Exit codes that follow the shell's conventions: for a program that cannot be run, and for one
+/// that is not found. If a signal kills the program, the code is the base plus the signal's number.
 const EXIT_NOT_RUNNABLE: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
 const EXIT_SIGNAL_BASE: i32 = 128;

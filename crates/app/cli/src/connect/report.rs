@@ -43,8 +43,8 @@ pub(super) fn port_change_lines(before: &[GuestPort], after: &[GuestPort]) -> Ve
         .iter()
         .filter(|port| !before.contains(port))
         .map(port_row_cells);
-    // Do not report a port from the command line as gone. It always stays in the list, but its
-    // state may change, and it may gain or lose its port number.
+    // Never report a port that was requested on the command line as gone. Such a port always stays
+    // in the list. Only its state may change, and it may gain or lose its port number.
     let has_successor = |old: &GuestPort| {
         let mut same = after.iter().filter(|new| new.service == old.service);
         same.any(|new| new.port == old.port || new.port.is_none() || old.port.is_none())

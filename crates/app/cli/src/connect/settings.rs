@@ -1,5 +1,5 @@
-//! The settings of `sidecar connect` as a guest. It reads a few of the agent's environment
-//! variables, but has its own defaults for them.
+//! The settings of `sidecar connect` when it runs as a guest. A guest reads a few of the agent's
+//! environment variables, but has its own defaults for them.
 
 use std::{
     fs::{self, File},
@@ -26,8 +26,8 @@ const SHARED_VARIABLES: [&str; 6] = [
     "SIDECAR_LOGGING_FORMAT",
     "SIDECAR_PROXY_RESPONSE_TIMEOUT",
 ];
-/// Subdirectory of the state directory with the socket for stand-ins (containers that forward to
-/// the cluster). An agent uses another name, as it may share the state directory with this process.
+/// The subdirectory of the state directory that holds the socket for stand-ins. Its name differs
+/// from the one that an agent uses, because an agent and a guest may share a state directory.
 const STAND_INS_DIR: &str = "guest";
 
 #[derive(Debug)]
@@ -47,8 +47,9 @@ pub(super) struct LockedDirectory {
 }
 
 impl GuestSettings {
-    /// Whether `SIDECAR_JOIN` holds a guest's invitation. A join line for a host does not count,
-    /// because an agent's container has one in its environment.
+    /// Returns whether `SIDECAR_JOIN` holds a guest's invitation. A join line for a host does not
+    /// count: the command may be running in an agent's container, where the variable holds the
+    /// agent's own join line.
     pub(super) fn is_guest_join_line_set() -> bool {
         let all = environment();
         all.get(TOKEN_ENV_VAR)
@@ -84,7 +85,8 @@ impl GuestSettings {
         ] {
             variables.entry(name.to_owned()).or_insert(default);
         }
-        // The user's seeds come first; those of the join line remain for use from other networks.
+        // Put the seeds from `SIDECAR_SEEDS` first. Keep the join line's seeds after them, because
+        // they may be the only reachable ones when this machine is in another network.
         let seeds = variables.get(SEEDS_VARIABLE).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS_VARIABLE.to_owned(), seeds);
@@ -113,8 +115,8 @@ impl GuestSettings {
     }
 }
 
-/// Creates and locks the directory. Returns `None` if the user cannot write there, or another guest
-/// holds it; `sidecar compose` reports that.
+/// Creates and locks the directory. Returns `None` if the user cannot write there, or if another
+/// guest holds the lock. The failure is not reported here, but by `sidecar compose`.
 fn lock_directory(directory: PathBuf) -> Option<LockedDirectory> {
     fs::create_dir_all(&directory).ok()?;
     let lock = File::open(&directory).ok()?;

@@ -20,10 +20,11 @@ use problem::{Error, Exit, Problem, shell_quote};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Timeout for the agent's proxy to accept the socket. The proxy may not be running yet, as it may
-/// start only once a project has its first service.
+/// Timeout for the agent's proxy to accept the socket. It includes time for the proxy to start,
+/// because the proxy may not run until a project has its first service.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts to reach a proxy. Clients wait in the listen backlog meanwhile.
+/// Delay between attempts to hand the socket to a proxy process. Meanwhile, clients wait in the
+/// socket's listen backlog.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 struct SharedSocket {
@@ -34,8 +35,8 @@ struct SharedSocket {
     socket: OwnedFd,
 }
 
-/// Returns an address at which the proxy serves a port of a project, for as long as this process
-/// runs.
+/// Opens a local socket for a port of a Compose service, and hands it to the agent's proxy. Returns
+/// the socket's address. The proxy serves the port there for as long as this process runs.
 pub(super) async fn share_socket(
     directory: &StandInDirectory,
     service: &str,

@@ -25,16 +25,16 @@ use self::unit::{SystemdUnit, UnitState};
 pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
 const SETTINGS_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// How the systemd service relates to the agent that a command is about.
+/// Whether the systemd service is the agent that the user's command refers to, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServiceRole {
-    /// The service is the running agent.
+    /// The running agent is the one that the systemd service started.
     Running,
     /// No agent is running, and the shell has no agent settings, so the user means the systemd
     /// service.
     NextToStart,
-    /// No agent is running, and the shell has settings, so the user is about to start an agent by
-    /// hand.
+    /// No agent is running, but the shell has agent settings. The user is presumably about to start
+    /// an agent by hand.
     ManualAgentPlanned,
     /// An agent other than the service is running.
     OtherAgentRunning,
@@ -49,7 +49,8 @@ pub(crate) struct SystemdService {
     is_failing: bool,
     /// The service's settings, or the problem if one of its files cannot be read.
     pub(crate) settings: Result<ServiceSettings, Problem>,
-    /// A warning if changed settings are waiting for a restart.
+    /// A warning, present if the settings have changed since the agent started and need a restart
+    /// to take effect.
     restart_warning: Option<Problem>,
 }
 
@@ -126,7 +127,8 @@ impl SystemdService {
                 .with_command("sudo journalctl --unit sidecar --lines 20 --no-pager");
             problems.push(failing);
         }
-        // Suggest no restart if the settings are invalid, as it would take down the running agent.
+        // Do not suggest a restart if the settings are invalid. The running agent would stop, and
+        // the new one would fail to start.
         problems.extend(self.restart_warning.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
@@ -139,8 +141,8 @@ impl SystemdService {
             .collect()
     }
 
-    /// Returns the findings for `doctor`. The package lets only root read the file, so an
-    /// unreadable file is not a failure for other users.
+    /// Returns the findings about the systemd service for `doctor`. If the settings file is
+    /// unreadable, that is not reported as a failure, because the package lets only root read it.
     pub(crate) fn doctor_findings(&self) -> Vec<Finding> {
         let unreadable = self
             .settings

@@ -77,7 +77,7 @@ pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {
     }
 }
 
-/// Prints a problem to standard error, unless that is closed.
+/// Prints a problem to standard error. Does nothing if standard error is closed.
 pub(crate) fn print(problem: Problem) {
     let mut errors = Output::stderr();
     let _ = errors.lines(&[format_finding(&problem.into(), &errors)]);

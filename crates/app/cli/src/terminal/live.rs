@@ -13,7 +13,8 @@ const DEFAULT_HEIGHT: usize = 24;
 /// The number of live lines on the screen; `None` while no command draws any.
 static LIVE_LINE_COUNT: Mutex<Option<usize>> = Mutex::new(None);
 
-/// The number of lines that can be redrawn. The cursor rests in the line below them.
+/// Returns how many live lines fit on the terminal. One row stays free for the cursor, which rests
+/// below them.
 pub(crate) fn max_live_lines() -> usize {
     let height =
         rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
@@ -44,8 +45,8 @@ pub(super) fn with_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
     let mut drawn = lock(&LIVE_LINE_COUNT);
     match &mut *drawn {
         Some(count) => overwrite_lines(std::mem::take(count), &[]),
-        // Without live lines, release the lock, so that a blocked stdout does not block stderr or
-        // vice versa.
+        // If there are no live lines, release the lock before writing. Otherwise a blocked write to
+        // stdout would also block stderr, and vice versa.
         None => drop(drawn),
     }
     write()
@@ -55,8 +56,8 @@ fn overwrite_lines(count: usize, lines: &[String]) {
     if count == 0 && lines.is_empty() {
         return;
     }
-    // Erase the lines one by one. If "erase to the end of the screen" is used in the top row, tmux
-    // keeps the erased lines in its scrollback history.
+    // Erase the lines one by one instead of erasing to the end of the screen. If that sequence is
+    // used in the top row, tmux keeps the erased lines in its scrollback history.
     let surplus = count.saturating_sub(lines.len());
     let up = "\u{1b}[A\u{1b}[2K".repeat(surplus) + &"\u{1b}[A".repeat(count - surplus);
     let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));

@@ -64,8 +64,9 @@ impl Output {
         Self::detect(Sink::Stderr, &io::stderr())
     }
 
-    /// Detects the output's capabilities. A terminal gets the width in `COLUMNS` or else its own,
-    /// and colours unless `NO_COLOR` is set (<https://no-color.org>).
+    /// Creates an output with the width and colour support of `file`. A terminal's width is
+    /// `COLUMNS` if that is set, and otherwise the width that the terminal reports. A terminal gets
+    /// colours unless `NO_COLOR` is set (<https://no-color.org>).
     fn detect(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
         let reported = rustix::termios::tcgetwinsize(file).map(|size| size.ws_col);
@@ -123,7 +124,8 @@ impl Output {
         }
     }
 
-    /// Colours a text if colours are enabled. The text must be printable already.
+    /// Returns `text` in this colour, or unchanged if colours are disabled. The caller must already
+    /// have escaped its control characters.
     pub(crate) fn paint(&self, colour: Colour, text: &str) -> String {
         match self.colours {
             true => format!("\u{1b}[{}m{text}\u{1b}[0m", colour as u8),

@@ -19,7 +19,7 @@ use super::{
     wrap::wrap_to_width,
 };
 
-/// Switches to the alternate screen without a cursor, and back.
+/// Escape sequences that switch to the alternate screen and hide the cursor, and that undo both.
 const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
 const CURSOR_HOME: &str = "\u{1b}[H";
@@ -101,7 +101,7 @@ impl Screen {
         output.write(&format!("{CURSOR_HOME}{text}{CLEAR_BELOW}"))
     }
 
-    /// Waits for the user. Cancel safe.
+    /// Waits for the next key press, terminal resize or stop signal. Cancel safe.
     pub(crate) async fn next_input(&mut self) -> ScreenEvent {
         let key = tokio::select! {
             key = self.keys_rx.recv() => key,

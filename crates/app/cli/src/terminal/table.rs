@@ -1,4 +1,4 @@
-//! Aligned columns. No I/O.
+//! Formats text tables with aligned columns. No I/O.
 
 use super::{text::printable, wrap::display_width};
 
@@ -25,8 +25,8 @@ impl Table {
         }
     }
 
-    /// Gives the columns with these headings priority in a narrow terminal. By default, the
-    /// leftmost have it.
+    /// Gives the columns with these headings first claim to space in a narrow terminal. By default,
+    /// columns get space from left to right.
     pub(crate) fn prioritise_columns(&mut self, headings: &[&str]) {
         self.priority.sort_by_key(|column| {
             let heading = &self.rows[0][*column];
@@ -106,7 +106,8 @@ impl Table {
         (aligned, folded)
     }
 
-    /// Formats the values of a row in the `folded` columns, each after its heading.
+    /// Formats the cells of `row` that do not fit on its line, each preceded by its heading.
+    /// `folded` holds the indices of their columns.
     fn overflow_column_lines(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         for &column in folded.iter().filter(|column| has_value(&row[**column])) {

@@ -30,22 +30,26 @@ use crate::{
     schema::{self, Changes, ResetEvent, encode},
 };
 
-/// Maximum number of changes that are kept.
+/// Maximum number of instance changes that the event log keeps for clients that resume or lag
+/// behind.
 pub const RETAINED_CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
 const BATCH_CHANGES_MAX: usize = 16;
-/// After waking clients, the log sleeps this long for each of them. Waking a client and writing to
-/// it takes less than half of this time. So all clients together use at most half a CPU, however
-/// many events there are.
+/// How long the event log sleeps per client after it has woken a group of clients.
+///
+/// The sleep limits the CPU time spent on clients. Waking a client and writing to it takes less
+/// than half of this delay, so all clients together use at most half a CPU, however many events
+/// there are.
 const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
-/// Minimum sleep after waking clients. Shorter delays are added up until they reach it, as timers
-/// are not more precise.
+/// Minimum time that the event log sleeps after waking clients. Timers are no more precise than
+/// this, so shorter delays are accumulated until their sum reaches it.
 const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
-/// Clients are woken in this many groups, one after the other, so that other tasks need not wait
-/// for all clients.
+/// Number of groups into which clients are divided. The groups are woken one after the other, so
+/// that other tasks can run in between.
 const WAKEUP_GROUP_COUNT: usize = 16;
 
-/// A category of events. Clients receive them in this order.
+/// A category of events. When several topics have pending events, a client receives them in the
+/// order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventTopic {
     Changes,
@@ -66,22 +70,24 @@ pub struct EventLog {
     pub(super) started: Timestamp,
     /// Identifier that is unique to this start of the agent on this host.
     pub(in crate::http) epoch: String,
-    /// One journal per topic. Clients do not wait on this channel, as it would wake all of them at
-    /// once.
+    /// One journal per topic. Clients wait on `wakeups_tx` instead of on this channel, which would
+    /// wake all of them at once.
     journals_tx: watch::Sender<[Journal<Bytes>; TOPIC_COUNT]>,
     /// The channels that wake clients when there are new events, one for each group of clients.
     wakeups_tx: [watch::Sender<()>; WAKEUP_GROUP_COUNT],
     /// Number of clients that have subscribed since the agent started.
     pub(super) clients_tx: watch::Sender<usize>,
-    /// One reference count per topic: each subscribed client holds a clone.
+    /// One `Arc` per topic, whose reference count shows whether the topic has subscribers. Each
+    /// subscribed client holds a clone.
     subscriptions: [Arc<()>; TOPIC_COUNT],
 }
 
-/// A subscriber of the event log. It takes further events only when its connection can accept them.
-/// If the journal has dropped its position by then, it receives a `reset`.
+/// A client of the event log. It takes further events only when its connection can accept them. If
+/// the journal has already dropped the next change by then, the client receives a `reset` event.
 pub(super) struct Subscriber {
     log: Arc<EventLog>,
-    /// Position in the journal of each subscribed topic.
+    /// For each subscribed topic: the topic, this client's position in its journal, and a clone of
+    /// the topic's entry in `EventLog::subscriptions`, which marks the topic as subscribed.
     cursors: Vec<(EventTopic, u64, Arc<()>)>,
     /// Events taken from the journals but not yet sent.
     pending: VecDeque<Bytes>,
@@ -126,7 +132,7 @@ impl EventLog {
     /// Waits until a client subscribes to the topic.
     pub(super) async fn wait_for_subscriber(&self, topic: EventTopic) {
         let has_client = |_: &usize| Arc::strong_count(&self.subscriptions[topic as usize]) > 1;
-        // Cannot fail: the sender is part of the log.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = self.clients_tx.subscribe().wait_for(has_client).await;
     }
 
@@ -150,8 +156,8 @@ impl EventLog {
         let lasts = journals.each_ref().map(Journal::last_entry_number);
         drop(journals);
         let from = resumed.unwrap_or(lasts[CHANGES_TOPIC_INDEX]);
-        // The hello event carries the ID of the client's starting position. So a client that
-        // reconnects right after it misses no change.
+        // The hello event's ID is the client's starting position. A client that reconnects right
+        // after this event therefore resumes from there, and misses no change.
         let hello = self.encode_event(
             from,
             "hello",
@@ -178,8 +184,10 @@ impl EventLog {
         }
     }
 
-    /// Returns the JSON list of the changes after the one with the ID `since`. It has all retained
-    /// changes if that ID is unknown, or if later changes have been dropped.
+    /// Returns, as JSON, the changes that follow the change with the ID `since`.
+    ///
+    /// Returns all retained changes instead in two cases: the ID is unknown, or some of the changes
+    /// after it have already been dropped.
     pub(in crate::http) fn changes_since(&self, since: Option<&str>) -> String {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
@@ -220,7 +228,8 @@ impl EventLog {
             .ok()
     }
 
-    /// Encodes a server-sent event whose ID is that of the change with this number.
+    /// Encodes a server-sent event. Its event ID is the ID of the change with the sequence number
+    /// `number`.
     fn encode_event(&self, number: u64, name: &str, data: &str) -> String {
         format!(
             "id: {}\nevent: {name}\ndata: {data}\n\n",
@@ -273,7 +282,7 @@ impl EventLog {
             .for_each(watch::Receiver::mark_changed);
         let mut next_wakeup = Instant::now();
         for group in (0..WAKEUP_GROUP_COUNT).cycle() {
-            // Cannot fail: the sender is part of the log.
+            // Waiting cannot fail, because `self` owns the sender.
             let _ = journals_rx[group].changed().await;
             self.wakeups_tx[group].send_replace(());
             let (now, clients) = (Instant::now(), self.wakeups_tx[group].receiver_count());
@@ -286,9 +295,10 @@ impl EventLog {
 }
 
 impl Subscriber {
-    /// Takes the next events of each topic, and advances the cursors.
+    /// Moves the next events of each subscribed topic into `pending`, and advances the cursors.
     fn queue_next_events(&mut self) {
-        // Marked as seen before reading, so that a later event wakes this task again.
+        // Mark the wake-up as seen before reading the journals, so that any event published
+        // afterwards wakes this task again.
         self.wakeups_rx.mark_unchanged();
         let journals = self.log.journals_tx.borrow();
         for (topic, cursor, _) in &mut self.cursors {

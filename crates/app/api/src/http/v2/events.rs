@@ -36,8 +36,8 @@ impl RequestHandler {
                 }
             });
         }
-        // The header takes precedence over the query, as browsers add it when they reconnect to the
-        // same URL.
+        // The `Last-Event-ID` header takes precedence over the query string. A browser reconnects
+        // to the original URL, and sends its current position in that header.
         let resume = head.headers.get("last-event-id");
         let resume = resume.and_then(|id| id.to_str().ok());
         let resume = resume.or_else(|| query.get("last_event_id"));

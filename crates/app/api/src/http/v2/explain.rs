@@ -21,7 +21,8 @@ use crate::{
     schema::{Instance, encode},
 };
 
-/// Longest wait for a permit while other explanations are running.
+/// How long a request for an explanation may queue while the maximum number of explanations is
+/// already running.
 const EXPLAIN_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RequestHandler {

@@ -33,23 +33,25 @@ pub struct HostListCache {
 /// The list of hosts at one point in time.
 #[derive(Debug)]
 pub(super) struct HostListSnapshot {
-    /// Version of the catalog snapshot from which the list was built. It increases with every
-    /// snapshot, whereas `list.version` counts only changes that matter to clients.
+    /// Version of the catalog snapshot from which the list was built. It differs from
+    /// `list.version`: this number increases with every snapshot, and that one only with changes
+    /// that matter to clients.
     publication: u64,
     /// The gossip members from which the list was built.
     members: Arc<Vec<Member>>,
     pub(super) list: schema::Hosts,
 }
 
-/// The attributes of a host that clients cannot derive from instance changes.
+/// The attributes of a host whose change triggers a `hosts` event. Clients cannot derive them from
+/// the events about instances.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TrackedHostAttributes<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
     last_heard: Option<&'a str>,
-    /// The version of the host's agent. It is tracked because an upgrade changes no other
-    /// attribute: the host stays alive.
+    /// The version of the host's agent. Without this field an upgrade would trigger no event,
+    /// because the host stays alive and no other attribute changes.
     version: Version<'a>,
     fingerprint: &'a str,
 }
@@ -141,8 +143,8 @@ fn build_host_list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -
     let hosts = names.into_iter().map(|name| {
         let member = members.get(name).copied();
         let mut host = build_host(name, member, snapshot);
-        // Gossip has dropped the member, and the catalog will learn why in a moment. Until then,
-        // keep the previous state.
+        // Gossip no longer lists this member, but the catalog does not know yet whether it died or
+        // left. Keep the host's previous state for that short time.
         if member.is_none()
             && snapshot.members.contains_key(name)
             && let Some(before) = previous.iter().find(|host| host.name == name)
@@ -236,8 +238,8 @@ fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
     match records {
         // The host runs no agent, but other hosts announce live instances on it.
         Some(records) if records.live_records().next().is_some() => HostState::Alive,
-        // The host counts as having left if it announced the removal of all its instances itself,
-        // and this agent inferred none.
+        // The host counts as having left if it announced the removal of each of its instances
+        // itself. If this agent had to infer a removal, the host counts as dead.
         Some(records) if records.records_as_written().count() == records.services().len() => {
             HostState::Left
         }

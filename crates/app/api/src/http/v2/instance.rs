@@ -58,8 +58,8 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
 }
 
 fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
-    // The address of a remote or removed instance may now belong to a different container on this
-    // host.
+    // Return no ports for a remote or removed instance, because its address may belong to a
+    // different container on this host.
     if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
         return BTreeSet::new();
     }

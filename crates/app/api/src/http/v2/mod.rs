@@ -79,7 +79,7 @@ pub(super) enum V2Endpoint {
     Homes,
     /// The containers and data of the named project on all hosts.
     Inventories(String),
-    /// The services of a project, compared with its last deploy.
+    /// The state of the named project's services, compared with what its last deploy intended.
     DeployStatus(String),
     /// The identity of this host's Docker daemon.
     Engine,
@@ -89,7 +89,7 @@ pub(super) enum V2Endpoint {
     Routes,
     /// Status of each component of this agent.
     Local,
-    /// The problems of the other members.
+    /// The problems of the other cluster members, and of the cluster as a whole.
     Problems,
     /// The settings of this agent.
     Settings,
@@ -217,9 +217,10 @@ impl RequestHandler {
         }
     }
 
-    /// Returns the entity tag of a response built from a snapshot. It contains the snapshot's
-    /// version, not its change count: a refresh alters timestamps in the response without counting
-    /// as a change.
+    /// Returns the entity tag of a response built from a catalog snapshot.
+    ///
+    /// The tag is based on the snapshot's version, not on its count of changes. Refreshing a record
+    /// alters timestamps in the response, but does not count as a change.
     fn etag(&self, bodies: &SnapshotBodyCache) -> String {
         let epoch = &self.api.event_log.epoch;
         let (catalog, routes) = bodies.version();
@@ -291,7 +292,7 @@ impl RequestHandler {
 
     fn handle_routes(&self, head: &Parts) -> Response {
         // Read the version before the routes. The response promises routes that are at least as new
-        // as its version, so the version may be slightly too old, but never too new.
+        // as its version, and this order ensures that the version is never the newer of the two.
         let version = self.response_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {
@@ -308,8 +309,8 @@ fn uncached_json(content: impl Into<Body>) -> Response {
     response::no_cache(json(content))
 }
 
-/// Returns a JSON response whose entity tag is a hash of the content. For small bodies, and those
-/// that depend on more than a snapshot.
+/// Returns a JSON response whose entity tag is a hash of the content. Use it for small bodies, and
+/// for bodies that can change while the catalog snapshot stays the same.
 fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     let content: Bytes = content.into();
     let tag = format!("\"{:016x}\"", sys::fnv1a(content.iter().copied()));

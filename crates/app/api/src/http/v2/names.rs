@@ -35,7 +35,7 @@ impl RequestHandler {
         };
         let listing = self.list_containers(within).await;
         let mut containers = listing.iter().flatten();
-        // `docker inspect` prints names with a slash.
+        // Ignore a leading slash, because `docker inspect` prints container names with one.
         let container = containers.find(|container| container.name == name.trim_start_matches('/'));
         let container = container.map(|container| {
             let record = catalog.service(&catalog.hostname, &container.id);

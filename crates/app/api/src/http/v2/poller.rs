@@ -1,5 +1,5 @@
-//! Producers of the events that describe a current state: hosts, the agent's status, and the
-//! traffic of its data plane. The latter two are polled, and only while a client subscribes to
+//! Publishes the events that describe a current state: the hosts, the agent's status, and the
+//! traffic of its data plane. Status and traffic are polled, and only while a client subscribes to
 //! them.
 
 use std::time::{Duration, SystemTime};
@@ -17,8 +17,8 @@ use crate::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Shortest interval between two `hosts` events.
 const HOSTS_EVENT_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Delay before a `hosts` event, to combine related updates. When a host leaves, gossip and the
-/// catalog report that one after the other.
+/// Delay before a `hosts` event is sent, so that related updates produce a single event. For
+/// example, when a host leaves, gossip reports that first and the catalog shortly afterwards.
 const HOSTS_EVENT_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,13 +26,15 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// The interval between `traffic` events is at least this many times as long as it takes to collect
-/// their statistics. Collecting is slow for a large data plane.
+/// Minimum ratio of the interval between `traffic` events to the time that it takes to collect one
+/// event's statistics. It limits the load on a large data plane, where collecting is slow.
 const TRAFFIC_INTERVAL_PER_COLLECT_TIME: u32 = 10;
-/// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
+/// Limit on the average data rate of `traffic` events, in bytes per second. An event has about 300
+/// bytes per endpoint, so hosts with many endpoints send events less often.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
-/// Publishes the state events forever.
+/// Publishes the events about hosts, the agent's status and traffic, and the heartbeats. Never
+/// returns.
 pub async fn run(api: Api) {
     let api = &api;
     tokio::join!(

@@ -27,7 +27,7 @@ impl RequestHandler {
             SUMMARY_WINDOWS[index].1,
             query.get("service").map(str::to_owned),
         );
-        // A summary for a single service is not cached.
+        // The summary for a single service is not cached, so it gets a temporary cache slot.
         let unshared = Mutex::default();
         let slot = traffic_query.service.as_ref().map(|_| &unshared);
         let mut latest = slot.unwrap_or(&self.summaries[index]).lock().await;

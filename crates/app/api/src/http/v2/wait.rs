@@ -34,7 +34,8 @@ use crate::{
 /// Default and maximum of the `timeout` parameter.
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of instances in one wait.
+/// Maximum number of instances that one wait request asks the hosts to confirm, and lists in its
+/// response.
 const INSTANCES_PER_WAIT_MAX: usize = 256;
 
 /// The state of instances that a request waits for.
@@ -56,7 +57,7 @@ enum WaitProgress {
     Met(Vec<InstanceKey>),
     /// The condition is not met yet.
     Pending,
-    /// The request waits for instances to go, but no matching instance is known.
+    /// The request waits for instances to be gone, but the catalog has no instance that matches it.
     Unknown,
 }
 
@@ -80,7 +81,7 @@ impl WaitCondition {
         Ok((condition, within.unwrap_or(DEFAULT_WAIT_TIMEOUT)))
     }
 
-    /// Returns the instances that the condition is about, gone ones included.
+    /// Returns the instances to which the condition applies, including those that are gone.
     fn matching_instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
         let is_version = |record: &&Arc<Service>| {
             (self.version.as_ref()).is_none_or(|version| record.version() == version)
@@ -99,9 +100,9 @@ impl WaitCondition {
             if expected.is_empty() {
                 return WaitProgress::Unknown;
             }
-            // An instance counts as gone only if it is not healthy; the other hosts apply the same
-            // rule. Being absent from the routes is not enough, because a healthy instance that a
-            // route excludes may return to it at any time.
+            // An instance counts as gone only if it is not healthy, and the other hosts apply this
+            // rule too. It is not enough that the routes exclude the instance, because a healthy
+            // instance may return to its route at any time.
             if expected.iter().any(|record| record.is_alive()) {
                 return WaitProgress::Pending;
             }
@@ -111,8 +112,8 @@ impl WaitCondition {
                 return WaitProgress::Pending;
             }
         }
-        // If there are too many instances, keep the newest: the other hosts have long known the
-        // older ones.
+        // If there are too many instances, ask the other hosts to confirm only the newest. They
+        // have long known the older ones.
         expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
         expected.truncate(INSTANCES_PER_WAIT_MAX);
         let keys = expected.into_iter();
@@ -120,8 +121,8 @@ impl WaitCondition {
         WaitProgress::Met(keys.collect())
     }
 
-    /// Whether the condition, which the instances `met` satisfied earlier, no longer holds in
-    /// `view`.
+    /// Returns whether the condition has stopped holding in `view`. `met` are the instances that
+    /// satisfied it earlier.
     fn is_no_longer_met(&self, view: &View, met: &[InstanceKey]) -> bool {
         if self.is_gone {
             return self.evaluate(view) == WaitProgress::Pending;
@@ -142,8 +143,10 @@ fn first_route_exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'
     excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
 
-/// Returns the host and ID of each backup instance that is on standby and gets no traffic. Such an
-/// instance still satisfies a wait, because otherwise its deploy could never finish.
+/// Returns the host name and ID of each backup instance that is on standby and gets no traffic.
+///
+/// A wait request counts such an instance as routed. Otherwise the deploy of a backup could never
+/// finish.
 fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
     let numbered = routes.by_port.iter().chain(routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
@@ -184,7 +187,7 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
                     timeout: until.saturating_duration_since(Instant::now()),
                     applied_tx,
                 };
-                // Fails only if the agent stops.
+                // Sending fails only if the agent is stopping.
                 api.routing_tx.send(request).await.ok()?;
                 let is_outdated = |view: &Arc<View>| condition.is_no_longer_met(view, &instances);
                 tokio::select! {
@@ -193,7 +196,7 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
                 }
             }
         };
-        // Fails on timeout, or if the agent stops.
+        // Return `None` if the deadline has passed, or if the agent is stopping.
         changed.ok()?.ok()?;
     }
 }

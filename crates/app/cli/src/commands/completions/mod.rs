@@ -51,8 +51,9 @@ pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exi
     Ok(Exit::Ok)
 }
 
-/// Prints one candidate per line, with its description after a tab. [`Exit::No`] tells the script
-/// to complete a file name. `program` is the definition of the whole command line.
+/// Prints one completion candidate per line, with its description after a tab. Returns [`Exit::No`]
+/// to tell the shell script that it should complete a file name instead. `program` is the clap
+/// definition of the whole command line.
 pub(super) async fn complete(
     line: &PartialCommandLine,
     mut program: Command,
@@ -84,7 +85,7 @@ pub(super) async fn complete(
 /// The state of parsing a command line, up to the word that is being completed.
 struct CompletionContext<'a> {
     command: &'a Command,
-    /// Flag whose value is the next word.
+    /// The last word, if it is a flag that still needs its value.
     open_flag: Option<&'a Arg>,
     /// Number of positional arguments of the command so far.
     positionals: usize,
@@ -171,8 +172,9 @@ impl<'a> CompletionContext<'a> {
         names.into_iter().filter(is_safe).collect()
     }
 
-    /// Fetches the host or service names for `argument` from the agent that the line selects, if
-    /// the command talks to an agent.
+    /// Fetches the host or service names that can complete `argument`. They come from the agent
+    /// that the typed command line selects. Returns `None` if the typed command does not use an
+    /// agent.
     async fn fetch_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
         find_flag(self.command, "--addr")?;
         let mut words = &self.connection[..];
@@ -215,7 +217,7 @@ impl<'a> CompletionContext<'a> {
     }
 }
 
-/// Returns a command that has only the flags that select an agent.
+/// Returns a clap command that parses only the flags that select an agent.
 fn connection_flags() -> Command {
     ConnectionFlags::augment_args(Command::new("connection").no_binary_name(true))
 }

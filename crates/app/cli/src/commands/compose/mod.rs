@@ -68,8 +68,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     connection
         .report_deploy_event(&project.name, DeployEvent::Withdrawn)
         .await;
-    // Activate the files that `sidecar up` sent: the labels in the override file refer to them, and
-    // plain Compose would not put them in place.
+    // Put the files that `sidecar up` sent to this host in place. The labels in the override file
+    // refer to them, and plain Compose would not install them.
     if let Some(mut sent) = inputs.source.sent.clone() {
         sent.apply_phase(DeployPhase::Start, None)?;
     }
@@ -114,8 +114,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let risk = format!(
         "without {path}, Compose would start {services} on this host too, with separate data"
     );
-    // Only warn if the Compose files were given with `-f`. A script that does so also passes its
-    // files to Compose, and this command cannot see whether the override file is among them.
+    // If the Compose files were given with `-f`, report a warning instead of an error. A script
+    // that uses `-f` here also passes its files to Compose, and this command cannot see whether the
+    // override file is among them.
     if files.selection == FileSelection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to every `docker compose` command"))]);

@@ -36,7 +36,8 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
     table
 }
 
-/// Returns the lines that tell the user how to apply the override file.
+/// Returns the lines that tell the user how to apply the override file. `is_read` says whether
+/// Compose picks up that file by itself.
 pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let path = target.path.display();

@@ -54,8 +54,8 @@ pub(super) async fn deploy(
         .then(|| git::current_commit(&source.files.absolute_directory()));
     let mut plan = inputs.plan(invocation)?;
     // This deploy passes the override file to Compose itself, so the new containers will list it
-    // among their Compose files. Record that, so that the next `sidecar compose` does not take it
-    // as a sign that the user passes the file too.
+    // among their Compose files. Record this fact. Otherwise the next `sidecar compose` would
+    // conclude from those containers that the user passes the file to Compose too.
     plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
@@ -174,7 +174,7 @@ fn print_plan(
     }
 }
 
-/// Runs the steps, and reports their outcome.
+/// Runs the steps of the deploy, and prints their outcome.
 async fn roll_out(
     rollout: &Rollout<'_, DockerEngine, RolloutAgent<'_>>,
     steps: &[Step<'_>],
@@ -185,8 +185,9 @@ async fn roll_out(
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
-        // Tag the containers' images now, so that Docker keeps them. Before the next deploy, the
-        // user may run a build that moves their current tags to new images.
+        // Give the containers' images an extra tag, so that Docker keeps them. Their current tags
+        // are not enough: the user may run a build before the next deploy, which moves those tags
+        // to new images.
         CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
         CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
@@ -207,8 +208,8 @@ async fn roll_out(
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
         CONSOLE.warn(report::unmanaged_containers_warning(release, &containers));
-        // Print the table only if this deploy is not a stage of `sidecar up`. A stage does not know
-        // what earlier stages have replaced, so `sidecar up` prints the table itself.
+        // Skip the table if this deploy is one stage of `sidecar up`. A stage does not know what
+        // earlier stages have replaced, so `sidecar up` prints the table itself.
         if is_whole {
             let instances = rollout
                 .agent
@@ -232,8 +233,8 @@ async fn roll_out(
     Err(error)
 }
 
-/// Rejects removing a service's last instance without `--remove-orphans`, and recreating a service
-/// that this host does not run.
+/// Rejects two mistakes in the selection of services: removing a service's last instance without
+/// `--remove-orphans`, and recreating a service that this host does not run.
 fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
     let abandoned = release.abandoned_services();
     if !abandoned.is_empty() && !options.remove_orphans {
@@ -252,8 +253,8 @@ fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) ->
     Ok(())
 }
 
-/// Waits for this host's deploy lock of the project, and reads the project. A dry run takes no
-/// lock.
+/// Acquires the lock that allows one deploy of the project at a time on this host, waiting if
+/// necessary. Returns the project's source and the lock. A dry run takes no lock.
 async fn lock_project(
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,

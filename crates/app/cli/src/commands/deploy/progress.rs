@@ -21,8 +21,8 @@ use crate::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// For non-interactive output: the time after which a running action gets a progress line, and the
-/// minimum interval between such lines.
+/// Interval between the progress lines of a running action when the output is not interactive. The
+/// first such line is also printed only after this time.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(8);
 
 pub(crate) struct ProgressPrinter<'a> {

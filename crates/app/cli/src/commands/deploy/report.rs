@@ -42,7 +42,8 @@ pub(super) fn unplaced_services_warning(release: &Release<'_>, command: &str) ->
 }
 
 /// Returns the error for a deploy that would remove `services` from the last host that runs them.
-/// The user may not intend that: `sidecar up api` leaves the other services alone, whereas
+///
+/// This is easy to do by accident: `sidecar up api` leaves all other services alone, whereas
 /// `sidecar deploy api` removes them from this host.
 pub(super) fn last_instance_error(services: &[&str]) -> Problem {
     let names = format_list(services);
@@ -148,9 +149,9 @@ pub(super) fn summary_line(release: &Release<'_>, steps: &[Step<'_>], time: Dura
     })
 }
 
-/// After a failed deploy, warns about old containers from plain Compose that still run beside new
-/// ones. They connect to other services directly, and not through the stand-in containers that
-/// forward between hosts.
+/// Returns the warning for a failed deploy that left old containers, started by plain Compose,
+/// running beside new ones. The old containers connect to other services directly, not through the
+/// stand-ins that forward between hosts.
 pub(super) fn unmanaged_containers_warning(
     release: &Release<'_>,
     containers: &[LocalContainer],

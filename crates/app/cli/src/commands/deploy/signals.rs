@@ -13,13 +13,14 @@ use crate::commands::step_log::DeployOutcome;
 /// The state that determines the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
 pub(super) struct InterruptState {
-    /// Whether the rollout has begun. Until then no container is touched, so a signal exits at
-    /// once.
+    /// Whether the rollout has begun. Before that, no container has been changed, so a signal can
+    /// end the process at once.
     pub(super) has_begun_steps: Cell<bool>,
     /// Whether a signal has requested a rollback of the current step. A second signal exits at
     /// once.
     pub(super) is_requested: Cell<bool>,
-    /// Whether the signal comes from `sidecar up`, which informs the user itself.
+    /// Whether this deploy is run by `sidecar up`. That command then sends the signal, and informs
+    /// the user itself.
     pub(super) is_remote: bool,
 }
 

@@ -59,7 +59,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         }
     };
     let response = match run_interruptible(Box::pin(task), &progress, &interruption).await {
-        // A preflight run has already written its responses to standard output.
+        // This was a preflight check, which has already written its responses to standard output.
         Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
         Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
         Ok(exit) => Frame::from_error(

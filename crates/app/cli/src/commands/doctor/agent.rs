@@ -20,7 +20,8 @@ use crate::{
     commands::status,
 };
 
-/// Maximum number of ports with a warning about refused clients.
+/// Maximum number of warnings about clients that private services have rejected. Each service port
+/// gets at most one.
 const REJECTION_WARNINGS_MAX: usize = 8;
 
 /// The API responses of a running agent; all are empty if it rejects the requests.
@@ -33,7 +34,8 @@ pub(super) struct RunningAgent {
     pub(super) settings: Option<AgentSettings>,
 }
 
-/// Returns the findings, and the agent's API responses if one is running.
+/// Queries the agent, and returns the findings about it. Also returns its API responses if an agent
+/// is running.
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
 ) -> (Vec<Finding>, Option<RunningAgent>) {
@@ -41,8 +43,8 @@ pub(super) async fn check_running_agent(
     let (overview, local): (Overview, LocalStatusResponse) = match responses {
         Ok(responses) => responses,
         Err(failure) => {
-            // Decide whether an agent is running despite the error. If one is, `doctor` must not
-            // report its ports as taken.
+            // The request failed, but an agent may be running all the same. In that case, `doctor`
+            // must not report the agent's ports as taken by another program.
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,
@@ -80,7 +82,8 @@ pub(super) async fn check_running_agent(
         failures.any(|problem| problem.part == step)
     };
     let mut findings = vec![readiness_finding(agent, &overview)];
-    // Show no OK lines for an older agent, which does not report all failures.
+    // Show no OK lines for an older agent. It does not report all failures, so the absence of one
+    // proves nothing.
     let facts = overview
         .status
         .problems
@@ -149,8 +152,8 @@ fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Ve
         .collect()
 }
 
-/// Returns the agent's registered problems. An older agent has no problem registry, and reports one
-/// sentence per failure.
+/// Returns the problems that the agent reports. An older agent sends only one sentence per failure,
+/// and those sentences are converted to problems.
 fn reported_problems(overview: &Overview, local: &LocalStatusResponse) -> Vec<Problem> {
     if overview.status.problems.is_some() {
         return local.problems.clone();
@@ -195,7 +198,7 @@ fn unencrypted_gossip_warning() -> Problem {
 fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
     let (host, endpoint) = (&overview.hostname, &agent.endpoint);
     let version = match overview.agent_version.as_str() {
-        // Releases up to 0.3.0 all report version 0.1.0.
+        // Every release up to 0.3.0 reports its version as 0.1.0.
         "0.1.0" => "0.3.0 or older",
         version => version,
     };
@@ -212,7 +215,8 @@ fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
         .into()
 }
 
-/// Returns the OK line of each component, to be shown if that component has no failure.
+/// Returns each component's name with the message that says that it works. The message is shown
+/// only if the component has no failure.
 fn component_ok_lines<'a>(
     overview: &'a Overview,
     local: &'a LocalStatusResponse,

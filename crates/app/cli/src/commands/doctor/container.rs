@@ -5,8 +5,8 @@
 use config::Config;
 use problem::Problem;
 
-/// Returns a problem if the agent is known to have its own network namespace, instead of using the
-/// host's. `is_elsewhere` is true if a running agent is in another network namespace than this
+/// Returns a problem if the agent is known to have its own network namespace instead of the host's.
+/// `is_in_other_netns` says that a running agent is in a different network namespace than this
 /// process.
 pub(super) fn check_host_networking(config: &Config, is_in_other_netns: bool) -> Option<Problem> {
     if !is_in_other_netns && !is_in_container_netns() {
@@ -18,7 +18,8 @@ pub(super) fn check_host_networking(config: &Config, is_in_other_netns: bool) ->
         None => problem.because(
             "its container was started without --network host, and it advertises the container's address",
         ),
-        // Only warn: published ports may make the agent reachable.
+        // Report a warning instead of a failure, because the container's published ports may make
+        // the agent reachable.
         Some(ip) => problem.into_warning().because(format!(
             "its container was started without --network host; other hosts reach it at {ip} only if the \
              gossip port is published, and programs on this host cannot reach services through it"
@@ -32,8 +33,8 @@ fn is_in_container_netns() -> bool {
     is_hostname_container_id(&sys::hostname(), &mounts)
 }
 
-/// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such
-/// hostnames, except with `--network host`, which keeps the name of the host.
+/// Returns whether the host name is the start of the ID of the container in which this process
+/// runs. Docker and Podman give a container such a host name unless it uses `--network host`.
 fn is_hostname_container_id(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
         && sys::process::container::id_from_mountinfo(mounts)

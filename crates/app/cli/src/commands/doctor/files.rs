@@ -40,7 +40,8 @@ fn check_settings_file_mode(path: &Path) -> Option<Problem> {
     permissive_mode_warning(PROBLEM_CATEGORY, path, !0o600).map(Problem::into_warning)
 }
 
-/// Returns a problem if the file's mode has any of the bits in `permissions`.
+/// Returns a problem if the file's mode has any of the permission bits in `permissions`. `part` is
+/// the component under which the problem is listed.
 fn permissive_mode_warning(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
     let mode = std::fs::metadata(path).ok()?.permissions().mode() & 0o777;
     let path = path.to_string_lossy();

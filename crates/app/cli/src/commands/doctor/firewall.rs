@@ -34,8 +34,9 @@ use crate::api_client::agent::AgentClient;
 
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a test connection. A bridge without containers drops packets until its first port is
-/// up, and Linux retransmits after 1 s and 3 s.
+/// Timeout for a test connection. It allows for two retransmissions, which Linux sends after 1 s
+/// and 3 s. They may be needed because a bridge without containers drops packets until its first
+/// port is up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum numbers of tested networks and service ports.
 const TESTED_NETWORKS_MAX: usize = 16;
@@ -136,8 +137,8 @@ fn bridge_test_clients(
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
             IpAddr::V6(_) => None,
         };
-        // Skip bridges with a physical interface: they lead to other hosts, whose addresses are
-        // unknown.
+        // Skip bridges that include a physical interface. Other hosts are attached to such a
+        // network, so no address in it is known to be free for the test.
         let mut bridges = all.iter().filter(|bridge| {
             bridge.kind == BRIDGE_LINK_TYPE
                 && bridge.is_up
@@ -177,8 +178,8 @@ impl InputChain {
     }
 }
 
-/// Returns the chains that filter IPv4 packets to this host; none without the privileges to list
-/// them.
+/// Returns the nftables chains that filter IPv4 packets addressed to this host. The list is empty
+/// if this process lacks the privileges to read them.
 fn input_chains() -> Vec<InputChain> {
     let mut inputs = Vec::new();
     let listed = chains::for_each_base_chain(&mut |chain| inputs.extend(to_input_chain(&chain)));
@@ -202,8 +203,8 @@ fn to_input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
     })
 }
 
-/// Returns whether this host has a bridge and filters incoming packets, as far as this user can
-/// tell.
+/// Returns whether a firewall may block packets from containers: this host has a bridge, and
+/// filters incoming packets. Rules that the current user cannot see are not detected.
 pub(in crate::commands) fn may_block_containers() -> bool {
     let has_bridge = interfaces()
         .iter()
@@ -216,8 +217,8 @@ fn is_ufw_enabled() -> bool {
     settings.lines().any(|line| line.trim() == "ENABLED=yes")
 }
 
-/// Returns name patterns for these bridges and for those that their container engine will create. A
-/// trailing `*` is a wildcard.
+/// Returns interface name patterns that match these bridges, and also the bridges that the same
+/// container engine will create later. A trailing `*` is a wildcard.
 fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {

@@ -15,7 +15,7 @@ use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of containers with a warning, and of networks in a message.
+/// Maximum number of containers that get a warning, and of networks named in one message.
 const LIST_ITEMS_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
 const SUGGESTED_NETWORK_NAME: &str = "sidecar-services";
@@ -118,7 +118,8 @@ pub(super) fn create_network_command(name: &str, options: &str) -> String {
     )
 }
 
-/// Whether the container has tried to send to an address of this family without having a route.
+/// Returns whether the container has tried to send packets for which it had no route. Only packets
+/// of the same IP version as `ip` count.
 fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
@@ -126,8 +127,8 @@ fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     counters.and_then(|counters| parse_no_route_counter(&counters)) > Some(0)
 }
 
-/// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a
-/// line of values.
+/// Parses the counter `OutNoRoutes` from the kernel's `snmp` or `snmp6` file. The IPv6 file has one
+/// line per counter. The IPv4 file has a line of names followed by a line of values.
 fn parse_no_route_counter(counters: &str) -> Option<u64> {
     let mut lines = counters.lines();
     if let Some(value) = lines

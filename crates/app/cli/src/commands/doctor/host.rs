@@ -36,8 +36,9 @@ fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding 
     let [step, name, ..] = port.names_for_error_messages();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
-        // The port is not the problem here: the host does not have the bind address yet. The
-        // `bind-ip` check reports that, and an agent may add the address itself.
+        // Binding failed only because the host does not have the bind address yet, so the port
+        // counts as available. The `bind-ip` check reports the missing address, which an agent may
+        // add itself.
         Err(error)
             if error.kind() == io::ErrorKind::AddrNotAvailable
                 && address.ip() == config.bind_ip =>

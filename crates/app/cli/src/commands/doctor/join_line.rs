@@ -21,7 +21,7 @@ use crate::{
 /// The command that agents of all versions propose for a missing key.
 pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
-/// In each finding that suggests generating a new gossip key, replaces that fix if a key already
+/// Replaces the suggested fix of each finding that proposes a new gossip key, if a key already
 /// exists or may exist. `own` is the configuration from this shell's environment.
 pub(super) fn suggest_existing_key(
     findings: &mut [Finding],
@@ -43,8 +43,8 @@ pub(super) fn suggest_existing_key(
     {
         let advice = Problem::default();
         let advice = match (has_key, finding.step == "keys") {
-            // The agent has a key, so `join-token` prints this cluster's join line and generates
-            // nothing.
+            // Keep the suggestion. The agent already has a key, so `join-token` only prints this
+            // cluster's join line and generates no new key.
             (true, false) => None,
             (true, true) if is_set(TOKEN_ENV_VAR) => Some(
                 advice
@@ -86,7 +86,8 @@ pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: 
     }
 }
 
-/// Returns a fix that points to an existing key which the agent does not use.
+/// Returns a suggested fix that tells the user about an existing gossip key which the agent does
+/// not use.
 fn existing_key_fix(
     agent: &AgentSettings,
     own: Option<&Config>,

@@ -61,8 +61,9 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let config = flags.resolve();
-    // If both the API address and the configuration are invalid, continue without an agent. The
-    // invalid address may be the very problem to diagnose, and the other checks are still useful.
+    // If both the API address and the configuration are invalid, continue without an agent instead
+    // of failing. The invalid address may be the very problem that the user wants diagnosed, and
+    // the other checks are still useful.
     let endpoint = match (
         options
             .connection
@@ -77,8 +78,8 @@ pub(super) async fn run(
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
-        // Replace only the "no agent" finding: the others still matter if this machine is about to
-        // join a cluster.
+        // Replace only the "no agent" finding with the advice. The other findings still matter if
+        // this machine is about to join a cluster.
         findings.remove(index);
         findings.insert(0, problem.into());
     }
@@ -121,8 +122,8 @@ async fn run_all_checks(
         Some(agent) => agent::check_running_agent(agent).await,
         None => (Vec::new(), None),
     };
-    // Checks of this machine are irrelevant if the API belongs to `sidecar connect` or to a remote
-    // agent.
+    // Skip the checks of this machine if the API belongs to `sidecar connect` or to a remote agent,
+    // because their results would be irrelevant.
     let is_guest = running
         .as_ref()
         .is_some_and(|running| running.overview.guest.is_some());
@@ -203,8 +204,9 @@ fn config_warnings(config: &Config) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns the configuration to check, together with the findings about it. It is the running
-/// agent's configuration if there is one, and otherwise this process's.
+/// Returns the configuration that `doctor` should check, together with the findings about it. If an
+/// agent is running, this is the agent's configuration. Otherwise it is `own`, the configuration of
+/// this process.
 fn select_config(
     is_running: bool,
     settings: Option<&AgentSettings>,

@@ -28,7 +28,7 @@ const NAME_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 /// A query for the address of `services.sidecar`, which always exists.
 const DNS_QUERY_PACKET: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
-/// Files with the name servers of the host, in the order in which Docker uses them.
+/// The files that list the host's name servers, in the order in which Docker consults them.
 const RESOLV_CONF_PATHS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// The Docker network that the suggested fix creates.
 const SUGGESTED_NETWORK_NAME: &str = "sidecar-names";
@@ -38,7 +38,8 @@ const SUGGESTED_NETWORK_NAME: &str = "sidecar-names";
 enum LookupOutcome {
     Found,
     NoName,
-    /// The server refuses, fails or times out, so resolvers try the next one.
+    /// The name server refused the query, failed or timed out. A resolver then tries its next
+    /// server.
     NoAnswer,
 }
 
@@ -48,14 +49,15 @@ struct ContainerLookup {
     servers: Vec<IpAddr>,
     answers: Vec<LookupOutcome>,
     has_musl: bool,
-    /// Whether the agent's DNS server fails to answer a direct query from the container. A query
-    /// through Docker's embedded DNS server would not reveal that.
+    /// Whether the agent's DNS server failed to answer a direct query from the container. The query
+    /// is direct because Docker's embedded DNS server would hide such a failure.
     is_agent_silent: bool,
 }
 
 impl ContainerLookup {
-    /// Whether the container resolves the name. glibc tries one server after another; musl queries
-    /// all at once, and takes the first answer.
+    /// Returns whether the container would resolve the test name. That depends on its C library:
+    /// glibc tries one server after another, whereas musl queries all at once and takes the first
+    /// answer.
     fn succeeds(&self) -> bool {
         let first = self
             .answers
@@ -66,8 +68,8 @@ impl ContainerLookup {
     }
 }
 
-/// Tests name resolution in containers. Returns `NoAnswer` without a DNS server or containers, or if
-/// this process lacks the privileges.
+/// Tests whether this host's containers can resolve service names. Returns `None` if the agent runs
+/// no DNS server, if there are no containers, or if this process lacks the privileges for the test.
 pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
@@ -98,16 +100,16 @@ pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> 
     );
     let problem =
         with_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
-    // Warn only if the lookup fails in every container. If it works in some, the others probably do
-    // not need the service names.
+    // Warn only if the lookup fails in every container. If it works in some, the containers in
+    // which it fails probably do not need to resolve service names.
     Some(match names.len() == results.len() {
         true => problem.into(),
         false => Finding::from(problem).into_passed(),
     })
 }
 
-/// Adds the cause and the fix for one container. `server` is the address at which containers reach
-/// the agent's DNS server.
+/// Adds to `problem` why name resolution fails in the container `client`, and how to fix it.
+/// `server` is the address at which containers reach the agent's DNS server.
 async fn with_cause_and_fix(
     problem: Problem,
     lookup: &ContainerLookup,
@@ -134,9 +136,10 @@ async fn with_cause_and_fix(
     }
     let servers = [agent].into_iter().chain(others).take(NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
-    // Advise moving a container with musl libc off Docker's default network. On any other network,
-    // it uses Docker's embedded DNS server, which tries the name servers in order; musl itself
-    // queries them all at once.
+    // If a container with musl libc is on Docker's default network, advise moving it to another
+    // network. musl queries all name servers at once and takes the first answer. On any other
+    // network, the container uses Docker's embedded DNS server, which tries the name servers in
+    // order.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
     let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");
@@ -159,9 +162,9 @@ fn is_usable_as_docker_dns(server: SocketAddr) -> bool {
     server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
-/// Returns the name servers to use for names outside the agent's DNS zone. These are the
-/// container's `own` servers, or else the host's. Loopback addresses and the agent's address are
-/// left out.
+/// Returns the name servers that a container should use for names outside the agent's DNS zone.
+/// These are the container's current servers (`own`), or else the host's. Loopback addresses and
+/// the agent's address are left out.
 fn upstream_name_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
     let of_host = RESOLV_CONF_PATHS
         .iter()
@@ -184,9 +187,11 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
     Some(servers.take(NAME_SERVERS_MAX).collect())
 }
 
-/// Sends a test query from inside a container to each of its name servers, and to the agent's DNS
-/// server. Returns `NoAnswer` if this process cannot enter the container's network namespace. This
-/// function blocks.
+/// Sends a test query from inside a container to each of its name servers. If none resolves the
+/// name, also queries the agent's DNS server directly.
+///
+/// Returns `None` if this process cannot enter the container's network namespace. This function
+/// blocks.
 fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option<ContainerLookup> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
@@ -210,8 +215,8 @@ fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option
     })
 }
 
-/// Queries one server from the network namespace of a process; `NoAnswer` if this process cannot enter
-/// it.
+/// Sends the test query to `server` from the network namespace of `process`. Returns `None` if that
+/// namespace cannot be entered.
 fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

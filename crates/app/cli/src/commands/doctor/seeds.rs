@@ -23,8 +23,8 @@ pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host waits for oth
 const TESTED_SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
 const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Smallest clock offset that gets a warning. From this size on, timestamps from different hosts
-/// are confusing to compare.
+/// Smallest clock offset from the seeds, in seconds, that gets a warning. With an offset this
+/// large, timestamps from different hosts become confusing to compare.
 const CLOCK_OFFSET_WARNING_SECONDS: f64 = 2.0;
 
 pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
@@ -38,7 +38,8 @@ pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
         .map(|seed| probe_seed(seeds, seed));
     let results = join_all(tests).await;
     let offsets = results.iter().flatten().flatten().copied().collect();
-    // One seed is enough to join, so the other seeds' failures are then only warnings.
+    // One seed is enough to join. So if any seed responds, report the failures of the others only
+    // as warnings.
     let any_seed_responds = results.iter().any(Result::is_ok);
     let findings = results
         .into_iter()
@@ -85,8 +86,8 @@ async fn clock_offset(address: Address) -> Option<f64> {
     Some(theirs.duration_since(before).as_secs_f64() - half)
 }
 
-/// Compares the local clock with the seeds' clocks. Like the agents, it uses the lower median of
-/// the offsets.
+/// Compares the local clock with the seeds' clocks. `offsets` holds how many seconds each seed is
+/// ahead. The check uses their lower median, as the agents do.
 fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;

@@ -12,12 +12,13 @@ use crate::api_client::agent::AgentClient;
 
 /// Process ID of the service manager, which holds the sockets of units that it starts on demand.
 const INIT_PID: u32 = 1;
-/// The cause text with which older agents, which send no problem code, report a port in use.
+/// The text by which a "port in use" problem from an older agent is recognised. Such agents send no
+/// problem code.
 const LEGACY_PORT_IN_USE_TEXT: &str =
     "another program listens there, or on this port of all addresses";
 
-/// Adds the owning process, and the command that stops it, to each problem about a service port in
-/// use.
+/// Extends each "service port in use" problem with the process that holds the port, and with a
+/// command that stops that process.
 pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
     add_missing_problem_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {

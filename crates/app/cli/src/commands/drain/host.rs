@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Default of `--wait`.
+/// How long a drain or undrain of the host waits for its effect if `--wait` gives no duration.
 const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
@@ -45,8 +45,9 @@ pub(super) async fn run(
     }
     let wait = options.wait.unwrap_or(DEFAULT_DRAIN_WAIT);
     let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
-        // Do not fall back to draining each instance: that would not cover later instances, and
-        // would end when a container restarts.
+        // The agent is too old to drain a whole host. Do not fall back to draining each instance:
+        // that would not cover instances that start later, and an instance's drain ends when its
+        // container restarts.
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
                 "the agent of {hostname} has an older version, which cannot {action} a host; upgrade it, or run `sidecar \
@@ -74,8 +75,8 @@ fn exit_code(result: &HostDrainResponse) -> Exit {
     }
 }
 
-/// Whether the wait timed out before the instance was idle after a drain, or healthy after an
-/// undrain.
+/// Returns whether the instance had not reached its target state when the wait ended. After a
+/// drain, that means it still has connections. After an undrain, it is still unhealthy.
 fn is_still_busy_or_unhealthy(instance: &HostDrainInstance) -> bool {
     let has_connections = instance.connections.is_some_and(|count| count > 0);
     has_connections

@@ -31,7 +31,7 @@ use crate::{
     },
 };
 
-/// Maximum time to wait for confirmations of hosts.
+/// Maximum of `--wait`, the time to wait for all hosts to confirm a drain or undrain.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// What is to be drained.
@@ -137,8 +137,8 @@ impl Options {
                 return Err(wrong_host_error(&agent, host, &what, &command).await);
             }
             (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
-            // Try anyway: the agent also accepts the command for a one-off container of
-            // `docker compose run`.
+            // No instance matches the container's ID, but send the command anyway. The agent also
+            // accepts it for a one-off container of `docker compose run`, which is not an instance.
             (Err(failure), Some(id)) if failure.exit == Exit::No => {
                 (None, send(id).await.map_err(|_| failure)?)
             }
@@ -166,7 +166,8 @@ impl Options {
         })
     }
 
-    /// Returns the lines with the outcome and the hosts that have confirmed it.
+    /// Returns the output lines that state the outcome of the command, and list the hosts that
+    /// confirmed it.
     fn outcome_lines(&self, result: &DrainResponse, output: &Output) -> Vec<String> {
         let (id, name, host) = (&result.id, &result.name, &result.hostname);
         if result.one_off {
@@ -243,7 +244,8 @@ async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
     Some(member.ip()?.to_string())
 }
 
-/// If a container has the given name, mentions it in the error of a failed selection.
+/// Extends the error for an `argument` that selects no single instance. If a container has that
+/// name, the error mentions the container.
 fn with_container_hint(failure: Error, argument: &str, subject: &ResolvedArgument<'_>) -> Error {
     match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,

@@ -1,4 +1,5 @@
-//! Callers of a service, for `explain`: the answer to "may I remove this service?". No I/O.
+//! Lists the callers of a service for `sidecar explain`, so that the user can judge whether the
+//! service is safe to remove. No I/O.
 
 use api::schema::{CallUnit, CallerKind, ServiceTraffic, TrafficSummary};
 

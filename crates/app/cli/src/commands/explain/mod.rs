@@ -83,7 +83,7 @@ pub(super) async fn run(
             );
         }
         output.lines(&lines)?;
-        // Print the traffic last, since a host that is down delays it.
+        // Print the traffic last, because fetching it is slow if a host is down.
         if let Some(service) = service {
             output.lines(&http_mode_hint(&agent, service, &explanation).await)?;
             let lines = traffic_lines(&agent, service, output).await;
@@ -98,7 +98,8 @@ pub(super) async fn run(
 }
 
 /// Returns a hint to switch a Compose service to `http` mode, which would add error and latency
-/// statistics. Returns `None` if the explanation already names the hosts that lack that mode.
+/// statistics. Returns `None` if `explanation` already has a step about the hosts that do not use
+/// that mode.
 async fn http_mode_hint(
     agent: &AgentClient,
     name: &str,
@@ -150,8 +151,8 @@ fn may_drop_container_packets() -> bool {
     return false;
 }
 
-/// Returns the agent's explanation. An older agent lacks the endpoint, so this process then builds
-/// the explanation from its other responses.
+/// Fetches the explanation of `subject` from the agent. If the agent is too old to have that
+/// endpoint, builds the explanation locally from the agent's other API responses.
 async fn fetch_explanation(
     agent: &AgentClient,
     subject: &str,

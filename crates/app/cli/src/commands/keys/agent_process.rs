@@ -1,6 +1,7 @@
 //! Checks whether this process and the running agent see the same files.
 //!
-//! An agent in a container has its own state directory, under the same path as the host's.
+//! They may not if the agent runs in a container: its state directory then has the same path as the
+//! host's, but can be a different directory.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -19,16 +20,16 @@ impl AgentProcess {
         Some(Self(owner.pid))
     }
 
-    /// Returns whether an absolute path refers to the same file here as for the agent; `None` if
-    /// the agent has no such file.
+    /// Returns whether the absolute `path` refers to the same file for this process as for the
+    /// agent. Returns `None` if the agent has no such file.
     pub(super) fn sees_same_file(self, path: &Path) -> Option<bool> {
         let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let of_agent = format!("/proc/{}/root{}", self.0, path.display());
         Some(Some(identity(of_agent.as_ref())?) == identity(path))
     }
 
-    /// Returns the `docker exec` or `podman exec` prefix for the agent's container, whose ID is
-    /// taken from its cgroup.
+    /// Returns the start of a `docker exec` or `podman exec` command that runs a program in the
+    /// agent's container. The container's ID is read from the agent's cgroup.
     pub(super) fn container_exec_prefix(self) -> Option<String> {
         exec_prefix_from_cgroups(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
     }

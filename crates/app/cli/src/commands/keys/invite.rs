@@ -245,8 +245,8 @@ async fn invite_host(
     let token = JoinToken {
         key: InvitationCredentials { secret, inviter }.as_key(),
         is_invitation: true,
-        // The invitation need not say whether gossip is encrypted: the new host learns that when it
-        // receives the keys.
+        // This field does not matter in an invitation. The new host learns whether gossip is
+        // encrypted when it receives the keys.
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),

@@ -30,13 +30,13 @@ use crate::{
     },
 };
 
-/// Retry policy while the agent restarts, joins and starts routing. Closing the old agent's
-/// connections can take 7 s by itself.
+/// Retry policy for waiting until the agent has restarted, joined and begun to route. The timeout
+/// is long because the old agent alone may take 7 s to close its connections.
 const JOIN_RETRY_POLICY: RetryPolicy = RetryPolicy {
     timeout: Duration::from_secs(20),
     interval: POLL_INTERVAL,
 };
-/// Maximum length of the standard input.
+/// Maximum number of bytes to read when the join line is piped to standard input.
 const STDIN_BYTES_MAX: u64 = 64 << 10;
 
 /// Command line options.
@@ -116,8 +116,8 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
     Ok(text)
 }
 
-/// Keeps reading lines while the join token is incomplete. Otherwise the rest of a token that was
-/// pasted with line breaks would go to the shell.
+/// Reads lines into `text` until it holds a complete join token. A token may be pasted with line
+/// breaks, and any lines left unread would go to the shell.
 fn read_pasted_token(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
     loop {
         let start = text.len();
@@ -163,8 +163,8 @@ pub(super) async fn send_join_line(
              over this join line; `sudo sidecar doctor` shows how to fix it",
         ));
     }
-    // Take a lock against concurrent commands, because the agent's restart would break their
-    // requests. A locking error is ignored: writing the proof file then fails too, and reports the
+    // Lock out concurrent key commands, because the agent's restart would break their requests. A
+    // failure to lock is ignored: writing the proof file then fails too, and that error gives the
     // reason.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
@@ -197,8 +197,9 @@ pub(super) async fn send_join_line(
     ))
 }
 
-/// Waits until the agent is ready, with peers if it should have some. After the timeout, it is
-/// enough that the agent has joined, even if it still waits for a local component.
+/// Waits until the agent is ready and, with `has_peers`, sees other live members. Once the timeout
+/// has passed, an agent that has joined counts as a success even if it still waits for a local
+/// component.
 async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll_overview_until(agent, |overview| {

@@ -4,8 +4,9 @@
 //! agent's key file, or this process's environment. If an agent with keys is running, the command
 //! first tests that this agent accepts the key; see `keys::join::key_probe`.
 //!
-//! If there is no key yet, the command stores a new one, which other users cannot read. It stores
-//! none if an agent is running but its API does not respond.
+//! If there is no key yet, the command generates one and stores it where other users cannot read
+//! it. The exception is when an agent is running but its API does not respond; no key is stored
+//! then.
 //!
 //! The agent carries out key changes; this command only requests them. An unknown host name in
 //! `--without` is an error.
@@ -283,8 +284,9 @@ impl LocalAgentHandle {
             let Some(keys) = keys else { continue };
             reason = match self.test_key(&keys).await {
                 KeyTestResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
-                // No response, perhaps because SIDECAR_GOSSIP_ALLOW excludes this host. Trust the
-                // key anyway, as it comes from the agent's own file.
+                // The agent did not respond to the test, perhaps because `SIDECAR_GOSSIP_ALLOW`
+                // excludes this host. Trust the key anyway, because it was read from the same file
+                // that the agent uses.
                 KeyTestResult::Unanswered if is_shared == Some(true) => {
                     return Ok(self.join_token_for_keys(&keys));
                 }
@@ -308,7 +310,8 @@ impl LocalAgentHandle {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = local_connect_address(self.config.gossip_bind);
-        // With an allow list, try the advertised address first: such lists seldom include loopback.
+        // If the agent has an allow list for gossip, try its advertised address first, because such
+        // lists seldom include loopback.
         let mut addresses = [Some(bound), announced];
         if !self.config.gossip_security.allow_from.is_empty() {
             addresses.reverse();
@@ -438,9 +441,9 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
 /// the cluster already runs and gossips in plain text.
 fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
-    // If the cluster gossips in plain text, ignore stored keys that require encryption, because
-    // they are left over from earlier. An agent that started with them would lose contact with the
-    // cluster, and other hosts may have newer keys.
+    // If the cluster gossips in plain text, stored keys that require encryption are leftovers, so
+    // ignore them. An agent that started with them would lose contact with the cluster. Besides,
+    // other hosts may have newer keys.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.encryption_mode == EncryptionMode::Open)
     {
         return Ok(keys);
@@ -452,8 +455,8 @@ fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, E
     Ok(keys)
 }
 
-/// Gives the keys that this command stored under `sudo` to the state directory's owner, so that an
-/// agent running as that user can read them.
+/// Makes the owner of the state directory the owner of the keys that this command stored under
+/// `sudo`. An agent that runs as that user can then read them.
 fn chown_keys_to_directory_owner(directory: &Path) -> io::Result<()> {
     let owner = fs::metadata(directory)?.uid();
     lchown(directory.join(state_files::KEYS_FILE), Some(owner), None)

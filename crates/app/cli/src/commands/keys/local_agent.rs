@@ -18,15 +18,17 @@ use crate::api_client::{
     address::ConnectionFlags, agent::AgentClient, retry::RetryPolicy, settings::AgentSettings,
 };
 
-/// Maximum number of seeds in a join line: one that responds is enough.
+/// Maximum number of seeds in a join line. A few suffice, because a new host needs only one seed
+/// that responds.
 const JOIN_LINE_SEEDS_MAX: usize = 3;
-/// Retry policy for an agent that has just been started.
+/// Retry policy for requests to an agent that has just been started and may not respond yet.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     timeout: Duration::from_secs(3),
     interval: POLL_INTERVAL,
 };
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Error reason for an agent whose state directory differs from this shell's.
+/// The reason given in errors if the running agent uses another state directory than this shell's
+/// settings name.
 pub(super) const OTHER_STATE_DIRECTORY_TEXT: &str =
     "the running agent does not use the state directory of this shell";
 
@@ -45,7 +47,8 @@ pub(super) struct LocalAgentHandle {
 }
 
 impl LocalAgentHandle {
-    /// Finds this host's agent; `None` if none is running. Fails if its cluster has excluded it.
+    /// Finds this host's agent; `None` if none is running. Fails if the cluster has rejected or
+    /// expelled this host.
     pub(super) async fn find(
         connection: &ConnectionFlags,
         command: &str,
@@ -54,8 +57,8 @@ impl LocalAgentHandle {
         running.map(Self::require_admitted).transpose()
     }
 
-    /// Waits for this host's agent, which may be starting or restarting. Succeeds even if its
-    /// cluster has excluded it.
+    /// Waits until this host's agent responds, since it may be starting or restarting. Succeeds
+    /// even if the cluster has rejected or expelled this host.
     pub(super) async fn await_start(
         connection: &ConnectionFlags,
         command: &str,
@@ -96,8 +99,8 @@ impl LocalAgentHandle {
             Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
             Err(failure) => failure,
         };
-        // An agent may be running even if this process cannot reach it, for example without its TLS
-        // certificate.
+        // The API is unreachable, but an agent may still be running, for example if this process
+        // lacks its TLS certificate. So check whether an agent has published this API port.
         if !api_beacon::published_addresses()
             .iter()
             .any(|api| api.port() == port)
@@ -118,8 +121,8 @@ impl LocalAgentHandle {
         running.ok_or_else(no_agent_error)?.require_join_line()
     }
 
-    /// Fails unless the agent was started with a join line (the token with a cluster's key and
-    /// seeds) and its cluster has not excluded it.
+    /// Checks two conditions, and fails if either does not hold: the agent was started with a join
+    /// line (the token with a cluster's key and seeds), and the cluster has not excluded this host.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
         let running = self.require_admitted()?;
         if running.has_secret(TOKEN_ENV_VAR) {
@@ -150,8 +153,9 @@ impl LocalAgentHandle {
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
-        // Do not identify the agent's process by its gossip port if it is in another network
-        // namespace: on this host, that port then belongs to Docker's port forwarder.
+        // The agent's process is found as the owner of the gossip port. That does not work if the
+        // agent runs in another network namespace, because the port's owner on this host is then
+        // Docker's port forwarder.
         let process = AgentProcess::find(&config).filter(|_| !settings.is_in_other_netns());
         Ok(Self {
             agent,
@@ -185,8 +189,8 @@ impl LocalAgentHandle {
         format_seeds(agents.filter_map(|host| host.address.clone()))
     }
 
-    /// Whether a path refers to the same file here as for the agent; `None` if the agent's process
-    /// is unknown or has no such file.
+    /// Returns whether `path` refers to the same file for this process as for the agent. Returns
+    /// `None` if the agent's process is unknown, or if the agent has no such file.
     pub(super) fn sees_same_file(&self, path: &Path) -> Option<bool> {
         self.process?.sees_same_file(path)
     }

@@ -11,7 +11,8 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::terminal::text::printable;
 
-/// Timeout of a connection. The kernel repeats a lost SYN twice in this time.
+/// Timeout for connecting to a member. It is long enough for the kernel to retransmit a lost SYN
+/// twice.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of members to test, and maximum number to name in the warning.
 const MEMBERS_TESTED_MAX: usize = 128;

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 
 use super::entries::PortsByName;
 
-// `packaging/postrm` finds the block by the prefixes of these lines.
+// The package's removal script, `packaging/postrm`, finds the block by the prefixes of these two
+// lines.
 const BEGIN_LINE: &str = "# BEGIN services of sidecar, which rewrites all lines up to their END";
 const END_LINE: &str = "# END services of sidecar";
 /// Prefix that identifies the first line of the block, in case later versions change the rest.
 const BEGIN_LINE_PREFIX: &[u8] = b"# BEGIN services of sidecar";
 
-/// Error for a block with missing or repeated markers.
+/// Error for a services file in which the BEGIN or END line of sidecar's block is missing or
+/// repeated.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is {what}; correct it by hand, because sidecar changes only its own lines")]
 pub(super) struct MalformedBlock {
@@ -27,10 +29,11 @@ pub(super) struct SurroundingContent<'a> {
 }
 
 impl<'a> SurroundingContent<'a> {
-    /// Splits a file around the block, which may not exist yet.
+    /// Splits a file into the content before and after sidecar's block. The file need not have a
+    /// block yet.
     pub(super) fn split(file: &'a [u8]) -> Result<Self, MalformedBlock> {
         let bad = |line, what| Err(MalformedBlock { line, what });
-        // Number of the line with a BEGIN that has no END yet.
+        // The line number of a BEGIN line whose END line has not been seen yet.
         let mut open = None;
         let (mut before, mut after, mut at) = (file, &file[..0], 0);
         for (number, line) in (1..).zip(file.split_inclusive(|byte| *byte == b'\n')) {

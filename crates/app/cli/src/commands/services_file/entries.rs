@@ -1,4 +1,4 @@
-//! Names for the well-known ports of services. No I/O.
+//! Chooses the entries of the services file: a name for each service's ServicePort. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -9,19 +9,20 @@ use dns::names::assign_labels;
 /// Ports by name and protocol (`tcp` or `udp`).
 pub(super) type PortsByName = BTreeMap<(String, &'static str), u16>;
 
-/// The named ports to write, and a message for each omitted service that gives the reason.
+/// The port names to write to the services file, and a message for each omitted service that says
+/// why it was omitted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PortNameEntries {
     pub(super) ports: PortsByName,
     pub(super) left_out: BTreeSet<String>,
 }
 
-/// Returns a name for the ServicePort of each service, healthy or not, since a service keeps its
-/// port as long as it exists.
+/// Returns a named entry for each service's ServicePort. Unhealthy services are included, because a
+/// service keeps its port as long as it exists.
 ///
-/// If several services claim a port, the one that the agent routes gets it. If the port has no
-/// route, the oldest claim wins, ignoring claims that the agent has excluded in favour of another
-/// service.
+/// If several services claim a port, the service that the agent routes it to gets the entry. If the
+/// port has no route, the oldest claim wins. Claims that the agent has excluded in favour of
+/// another service are ignored.
 pub(super) fn build_entries(instances: &Instances, routes: &Routes) -> PortNameEntries {
     let mut entries = PortNameEntries::default();
     add_protocol_entries(&mut entries, Protocol::Tcp, instances, routes);
@@ -81,8 +82,8 @@ fn add_protocol_entries(
     for (label, service) in &named.by_label {
         let owned = &ports_of[service];
         ports.insert((label.clone(), protocol), owned[0]);
-        // A service with several ports also gets the name `SERVICE-PORT` for each of them, unless a
-        // service has that name.
+        // A service with several ports also gets the entry `SERVICE-PORT` for each port. Such an
+        // entry is skipped if another service already has that name.
         for port in owned.iter().filter(|_| owned.len() > 1) {
             ports
                 .entry((format!("{label}-{port}"), protocol))

@@ -41,7 +41,8 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const WRITE_ATTEMPTS_MAX: usize = 5;
 /// Minimum interval between requests to the agent. Changes within it are written together.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Maximum interval between checks of the file, since a system package may have replaced it.
+/// Maximum interval between checks of the file. It is checked even if no service has changed,
+/// because a system package may have replaced it.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Command line options.
@@ -85,7 +86,8 @@ async fn fetch_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
     let overview = agent.overview().await?;
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
-        // Fail, because an empty result would look as if there were no services.
+        // The agent is not ready. Fail instead of returning an empty list, which would look as if
+        // there were no services.
         let pending = overview.status.awaited.join(", ");
         return Err(Error::msg(format!(
             "the agent at {} does not know the cluster yet; it is waiting for: {pending}",
@@ -120,7 +122,8 @@ async fn keep_file_updated(
             }
         }
         tokio::time::sleep(POLL_INTERVAL_MIN).await;
-        // Check the file after the timeout, even without a change event.
+        // Wait for a change, but also check the file again after the timeout if no change is
+        // reported.
         let _ = timeout(POLL_INTERVAL_MAX, next_change(agent, &mut changes)).await;
     }
 }

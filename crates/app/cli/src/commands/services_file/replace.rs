@@ -13,7 +13,7 @@ use std::{
 
 use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile};
 
-/// Outcome of a replacement.
+/// Outcome of an attempt to replace a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplaceOutcome {
     Done,
@@ -21,8 +21,8 @@ pub(super) enum ReplaceOutcome {
     ConcurrentWrite,
 }
 
-/// Replaces `old` with `new`. With `in_place` the file keeps its inode, for containers that have it
-/// mounted.
+/// Replaces the file's content `old` with `new`. With `in_place`, the file keeps its inode, so that
+/// containers which have it mounted see the change.
 pub(super) fn replace(
     path: &Path,
     old: &[u8],
@@ -46,8 +46,9 @@ pub(super) fn replace(
     Ok(ReplaceOutcome::Done)
 }
 
-/// Returns whether a failed rename should be retried as a write in place. That applies to a mounted
-/// file (which is busy), and to a writable file in a read-only directory.
+/// Returns whether, after this error, the file should be overwritten in place instead of replaced
+/// by a rename. A rename fails for a file that is a mount point, and for a writable file in a
+/// read-only directory.
 fn requires_in_place_write(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -73,8 +74,8 @@ fn replace_by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceO
     Ok(ReplaceOutcome::Done)
 }
 
-/// Writes the changed part in one call, padded with empty lines up to the old length, and then
-/// truncates the file.
+/// Overwrites the file in place. The changed part is written in one call, padded with empty lines
+/// up to the old length. The file is then truncated to its new length.
 fn overwrite(file: &File, old: &[u8], new: &[u8]) -> io::Result<()> {
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let mut rest = new[same..].to_vec();

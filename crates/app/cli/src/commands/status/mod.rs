@@ -54,15 +54,17 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-/// Returns a warning for `doctor` that points to `sidecar status`, if the cluster has problems
-/// beyond those of the agent's host.
+/// Returns a warning for `doctor` if the cluster has problems other than those of the agent's own
+/// host. The warning refers the user to `sidecar status`.
 pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
     report::cluster_warning(&Box::pin(fetch_inputs(agent)).await.ok()?)
 }
 
-/// Fetches everything except the descriptions of failed health checks.
+/// Fetches the API responses that `sidecar status` needs, except for the descriptions of failed
+/// health checks.
 async fn fetch_inputs(agent: &AgentClient) -> Result<StatusResponses, Error> {
-    // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
+    // Make these requests first, because they are slow if a host is unresponsive. Catalog data that
+    // was fetched before them could be outdated by the time they finish.
     let (local, cluster, failing) = tokio::join!(
         agent.local_status_after_probe(),
         agent.cluster_problems(),

@@ -39,7 +39,8 @@ pub(super) struct StatusResponses {
 }
 
 impl StatusResponses {
-    /// Whether a running deploy explains why a service lacks instances.
+    /// Returns whether a running deploy is replacing the service, in which case missing instances
+    /// are expected.
     fn is_being_replaced(&self, name: &str) -> bool {
         self.cluster.replacing.contains(name)
     }
@@ -60,7 +61,8 @@ pub(super) struct StatusReport<'a> {
     /// This host's gossip address.
     pub(super) address: Option<&'a str>,
     pub(super) page: String,
-    /// Number of services by condition, without idle ones.
+    /// Number of services that are up. The next two fields count the degraded ones and those that
+    /// are down. Idle services are not counted.
     pub(super) up: usize,
     pub(super) degraded: usize,
     pub(super) down: usize,
@@ -157,8 +159,8 @@ pub(super) fn cluster_warning(responses: &StatusResponses) -> Option<Problem> {
     Some(Problem::warning("cluster", what).with_command("sidecar status"))
 }
 
-/// Returns the command or advice to suggest for a problem. For a host's own problems that is
-/// `sidecar doctor`, which shows their fixes in full.
+/// Returns the command or advice to suggest for a problem. For a problem that one host reports
+/// about itself, this is `sidecar doctor`, which shows the full fix.
 fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     let says_more = ["sidecar explain ", "sidecar members"]
         .iter()
@@ -178,8 +180,8 @@ fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> P
     problem
 }
 
-/// Returns the web UI's URL. The user's browser is seldom on the agent's host, so prefers the
-/// host's own address to loopback if the API listens on it.
+/// Returns the web UI's URL. If the API listens on all addresses, the URL uses the host's address
+/// `own` instead of loopback, because the user's browser seldom runs on the agent's host.
 fn web_ui_url(
     endpoint: &AgentEndpoint,
     own: Option<IpAddr>,
@@ -257,9 +259,9 @@ fn ordered_problems(responses: &StatusResponses) -> Vec<ClusterProblem> {
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // List two kinds of failure after the others, because they are usually only effects. A seed
-    // failure usually means that the peers are dead, and a missing service can result from any
-    // other failure.
+    // List seed failures and missing services after the other failures, because they are usually
+    // only effects. A seed failure usually means that the peers are dead, and a missing service can
+    // result from any other failure.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(ProblemCode::MissingService));

@@ -1,4 +1,5 @@
-//! The text of `sidecar status`, within the rows of a small terminal. No I/O.
+//! Formats the output of `sidecar status` so that it fits on one screen of a small terminal. No
+//! I/O.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,14 @@ use crate::terminal::{
 
 /// Rows available in a 24-row terminal, which also shows the typed command and the next prompt.
 const SCREEN_ROWS_MAX: usize = 22;
-/// Width assumed for a pipe, so that it gets the same selection of lines as an 80-column terminal.
+/// Width assumed when the output is a pipe, so that the pipe gets the same lines as an 80-column
+/// terminal.
 const PIPE_WIDTH_COLUMNS: usize = 80;
 /// Number of screen rows reserved for the list of projects, even if the problems could fill the
 /// screen.
 const PROJECT_ROWS_MIN: usize = 6;
-/// Maximum rows per problem, as the output of a health check may fill a screen.
+/// Maximum number of terminal rows per problem. A problem may quote the output of a health check,
+/// which could fill the screen.
 const PROBLEM_ROWS_MAX: usize = 4;
 /// Width of the label column in the header rows.
 const LABEL_COLUMNS: usize = 8;
@@ -181,8 +184,8 @@ fn count_screen_rows(lines: &[String], width: usize) -> usize {
     lines.iter().map(of_line).sum()
 }
 
-/// Truncates `lines` to `room` terminal rows. If lines are omitted, `rest` is called with their
-/// number and formats the final line.
+/// Truncates `lines` so that they take at most `available_rows` terminal rows. If lines are
+/// omitted, `rest` is called with their number, and its result becomes the last line.
 fn truncate_to_rows(
     lines: &mut Vec<String>,
     available_rows: usize,

@@ -11,7 +11,7 @@ const ROWS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]
 pub(super) struct ProgressBoard {
-    /// The rows, in the order of their first steps.
+    /// The rows, in the order in which their first steps were reported.
     rows: Vec<BoardRow>,
     /// For each host that is waiting between steps: its name, and a line that says what it waits
     /// for. The entry is removed at the host's next step.
@@ -22,8 +22,8 @@ pub(super) struct ProgressBoard {
 struct BoardRow {
     host: String,
     subject: String,
-    /// The name of the action if this row is an image build or pull, which may cover several
-    /// services; `None` for the row of a single service.
+    /// The action's name if this row shows an image build or pull. Such a row may cover several
+    /// services. `None` for the row of a single service.
     image_action: Option<&'static str>,
     text: String,
     /// The number of the row's finished steps, and their total duration.
@@ -31,7 +31,8 @@ struct BoardRow {
     time: Duration,
     /// When the running step began.
     running_since: Option<Instant>,
-    /// The row's first failed step, which the steps of the rollback must not hide.
+    /// The text of the row's first failed step. It is kept so that the rollback steps that follow
+    /// do not hide the failure.
     failure: Option<String>,
 }
 

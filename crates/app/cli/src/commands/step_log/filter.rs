@@ -13,10 +13,12 @@ const REMEMBERED_ENTRIES_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
-    /// The lines already printed. Warnings are keyed by host, because the user has to act on each
-    /// host. Notes have no host, so they are printed once for the whole deploy.
+    /// The warnings and notes that have already been printed, as host and text. A warning is stored
+    /// with its host and so printed once per host, because the user has to act on each host. A note
+    /// is stored without a host, and printed once per deploy.
     printed: BTreeSet<(Option<String>, String)>,
-    /// The result of watching each service's traffic, by service.
+    /// Whether each service's new containers got requests while the deploy watched them, by service
+    /// name.
     watches: BTreeMap<String, TrafficWatchResult>,
 }
 
@@ -31,7 +33,8 @@ enum TrafficWatchResult {
 }
 
 impl RepeatFilter {
-    /// Returns the line to show, if any.
+    /// Returns the text to show for a line from `host`, or `None` if the line repeats an earlier
+    /// warning or note.
     pub(super) fn filter_line(&mut self, host: &str, line: &str) -> Option<String> {
         if self.printed.len() + self.watches.len() >= REMEMBERED_ENTRIES_MAX {
             return Some(line.to_owned());
@@ -47,9 +50,10 @@ impl RepeatFilter {
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
-    /// Records the result of a deploy step that watched a new container's traffic. If the container
-    /// got no requests, returns the step's line with that note removed, because `final_notes`
-    /// reports all such services together at the end.
+    /// Records the result of a deploy step that watched a new container's traffic.
+    ///
+    /// If the step's line notes that the container got no requests, returns the line without that
+    /// note. `final_notes` reports all such services together at the end of the deploy.
     fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
@@ -78,7 +82,8 @@ impl RepeatFilter {
         })
     }
 
-    /// Returns the notes for the end of the deploy, each with its hosts.
+    /// Returns the notes about services whose new containers got no requests, to print at the end
+    /// of the deploy. Each note comes with the hosts to which it applies.
     pub(super) fn final_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {

@@ -111,8 +111,8 @@ pub(super) fn print(host: &str, line: &str) {
 }
 
 impl StepLog {
-    /// Processes a line. Returns it if it should be printed permanently, not just shown on the
-    /// board.
+    /// Filters a line of the deploy, and shows it on the live display if it belongs there. Returns
+    /// the line if it should be printed permanently instead.
     fn process_line(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
         let line = self.filter.filter_line(host, line)?;
         let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
@@ -149,7 +149,8 @@ fn redraw() -> bool {
     let Some(board) = log.as_ref().and_then(|log| log.board.as_ref()) else {
         return false;
     };
-    // Draw nothing before the first step, as `ssh` may be asking for a password.
+    // Draw nothing before the first step, because redrawing would disturb a password prompt from
+    // `ssh`.
     if !board.is_empty() {
         let output = Output::stdout();
         let lines = pad_host_names(board.lines(Instant::now(), live::max_live_lines()))

@@ -16,7 +16,7 @@ pub(crate) enum StatsKind {
     Callers,
 }
 
-/// Returns the "no calls" message, qualified by the hosts and the time span that the summary
+/// Returns the message that there were no calls. It says which hosts and what time span the summary
 /// covers.
 pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
     let hosts = summary.hosts.iter();
@@ -34,7 +34,8 @@ pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
     }
 }
 
-/// Names the hosts whose statistics are missing or incomplete, the largest gaps first.
+/// Returns notes that name the hosts whose traffic statistics are missing or incomplete. The notes
+/// about the largest gaps come first.
 pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, stats_kind: StatsKind) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = group_hosts_by_note(hosts, |host| {
@@ -76,11 +77,11 @@ fn group_hosts_by_note(
     Vec::from_iter(lines.map(|(note, names)| format!("{}: {note}", abbreviated_list(names))))
 }
 
-/// Names the hosts whose statistics cover only part of the time window, each with the time that it
-/// covers, shortest first.
+/// Returns a note that names the hosts whose statistics cover only part of the time window. Each
+/// host is listed with the time span that it covers, shortest first.
 fn partial_window_note(summary: &TrafficSummary) -> Option<String> {
-    // An agent stores its statistics in time buckets, so it always covers slightly less than the
-    // window.
+    // Allow a small shortfall. An agent stores its statistics in time buckets, so they always cover
+    // slightly less than the whole window.
     let window = summary.window_seconds as f64;
     let enough = window - (window / 10.0).max(5.0);
     let mut hosts = Vec::from_iter(&summary.hosts);

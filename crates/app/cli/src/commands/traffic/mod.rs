@@ -17,14 +17,16 @@ use crate::{
     },
 };
 
-/// Timeout for fetching traffic statistics in commands that show them only as an extra. It is short
-/// because the agent takes longer when a host is unresponsive, which is just when users need the
-/// lists of hosts and services quickly.
+/// Timeout for fetching traffic statistics in commands that show them only as an extra.
+///
+/// The agent is slow to collect the statistics when a host is unresponsive. That is exactly when
+/// users need the lists of hosts and services quickly, so the timeout is short.
 const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
 pub(super) const RECENT_TRAFFIC_WINDOW: &str = "1m";
-/// A shorter traffic window, which reveals an outage before the failures reach 5 % of the last
-/// minute's calls. That can take long, because blocked clients make few calls.
+/// A second, shorter traffic window, which reveals an outage sooner. In the one-minute window,
+/// failures count only once they reach 5 % of the calls. Reaching that share can take long, because
+/// blocked clients make few calls.
 const SHORT_TRAFFIC_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.
@@ -155,7 +157,8 @@ impl FailingTraffic {
         instance.failing.then(|| format!("{share} of calls fail"))
     }
 
-    /// Names the services whose calls fail at a host.
+    /// Returns a text that names the services whose instances on `host` have failing calls, if
+    /// there are any.
     pub(super) fn describe_host_failures(&self, host: &str) -> Option<String> {
         let mut names = Vec::new();
         for service in self.failing_services() {

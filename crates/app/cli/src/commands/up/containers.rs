@@ -85,8 +85,9 @@ pub struct ExecOptions {
     args: Vec<String>,
 }
 
-/// Connects to the hosts and validates the service names. The inner result is an error if some host
-/// failed; the command continues without that host, and exits with this error at the end.
+/// Connects to the hosts, and validates the service names. If some hosts fail, the returned pair
+/// holds the remaining hosts and an error. The command then continues with those hosts, and exits
+/// with that error at the end.
 fn connect_to_hosts(
     checkout: &Checkout,
     target: &HostSelectionFlags,
@@ -163,9 +164,10 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         .transpose()?;
     let (mut hosts, completeness) = connect_to_hosts(&checkout, &options.target, service)?;
     hosts.close();
-    // Unless the user chose a host, skip a stateful container that is not on its home (the host
-    // that holds the current data). A host that was down and has returned may run such a container
-    // with outdated data, regardless of the local `sidecar.yaml`.
+    // Unless the user chose a host, skip a stateful service's container if it is not on the
+    // service's home (the host that holds the current data). Such a container may have outdated
+    // data. It can exist on a host that was down and has returned, even if the local `sidecar.yaml`
+    // no longer places it there.
     let is_meant = |(host, container): &(&Host, &Container)| {
         container.service == service[0]
             && container.is_running
@@ -191,8 +193,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ))
     })?;
 
-    // Allocate no TTY for redirected streams, even with `--tty`: it rewrites line endings, which
-    // corrupts a backup.
+    // Allocate no TTY if a stream is redirected, even with `--tty`. A TTY rewrites line endings,
+    // which would corrupt piped data such as a backup.
     let has_terminal = !options.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
     let mut docker = vec![
         "exec".to_owned(),
@@ -231,8 +233,9 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     Err(Error::msg(format!("cannot run ssh: {error}")))
 }
 
-/// Returns the `--env` flag for a variable. A variable without a value gets it from this process's
-/// environment, because Docker would look it up on the remote host.
+/// Returns Docker's `--env` flag for `variable`, which is `NAME=VALUE` or just `NAME`. In the
+/// second form, the value is taken from this process's environment, because Docker would look it up
+/// on the remote host.
 fn env_flag(variable: &str) -> Option<String> {
     Some(match variable.contains('=') {
         true => format!("--env={variable}"),

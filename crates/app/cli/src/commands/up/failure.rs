@@ -60,8 +60,8 @@ fn recovery_advice(
         |old| format!("the previously deployed commit {old}"),
     );
     match old_commit {
-        // The rollback command pins the old image, so it cannot also deploy a fixed version. Offer
-        // it only for rolling back.
+        // The rollback command pins the old image, so it would not deploy a fixed version.
+        // Therefore suggest it only for rolling back, and not for deploying again after a fix.
         _ if rollback.command.is_some() => format!(
             "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
         ),

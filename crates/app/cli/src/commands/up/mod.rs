@@ -57,7 +57,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     signals::forward_ctrl_c(interruption.clone());
     let mut outcome = up::run(&mut hosts, &schedule, options);
     if outcome.is_err() && interruption.is_requested() {
-        // The interruption has closed the SSH sessions, so the summary has to open new ones.
+        // The interruption has ended the SSH sessions. Close them, and open new ones to collect the
+        // data for the summary.
         hosts.close();
         log.close(DeployOutcome::Failure);
         hosts = args.target.connect(

@@ -68,7 +68,8 @@ impl HostSelectionFlags {
         Ok(Checkout::open(&file)?)
     }
 
-    /// Opens an SSH session to each host. `line` prints each line of their output.
+    /// Opens an SSH session to each host. The callback `line` prints each line of output from the
+    /// hosts.
     pub(super) fn connect(
         &self,
         checkout: &Checkout,
@@ -85,7 +86,8 @@ impl HostSelectionFlags {
         })
     }
 
-    /// Returns a template for `sidecar.yaml`, if the directory has only a Compose file.
+    /// Returns a template for `sidecar.yaml` if the current directory has a Compose file but no
+    /// `sidecar.yaml`.
     pub(super) fn sidecar_yaml_template(&self) -> Option<String> {
         let directory = env::current_dir()
             .ok()
@@ -100,8 +102,8 @@ impl HostSelectionFlags {
 }
 
 impl Options {
-    /// Returns the command that deploys another version of the same services. It omits flags that
-    /// override a check.
+    /// Returns the `sidecar up` command with which the user can deploy another version of the same
+    /// services. Flags that override a safety check are left out.
     fn redeploy_command(&self) -> String {
         let mut args = vec!["sidecar".to_owned(), "up".to_owned()];
         if let Some(file) = &self.target.config {

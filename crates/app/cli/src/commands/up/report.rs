@@ -135,7 +135,7 @@ fn describe_actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     actions
 }
 
-/// The services of a project that have a container.
+/// Returns the names of the project's services that have a container on any of `hosts`.
 pub(super) fn services_with_containers<'a>(
     hosts: &'a [Host],
     project: &'a str,

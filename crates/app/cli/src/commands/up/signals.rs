@@ -19,7 +19,8 @@ pub(super) fn forward_ctrl_c(interruption: Interruption) {
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.describe_effect()
         ));
-        // Use another thread: `request` waits for a write that a slow host may block.
+        // Call `request` on another thread, so that this one can still receive a second Ctrl-C. The
+        // call waits for a write, which a slow host may block.
         thread::spawn(move || interruption.request());
         ctrl_c().await.ok()
     };
