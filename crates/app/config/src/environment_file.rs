@@ -37,7 +37,8 @@ pub(super) fn is_variable_name(text: &str) -> bool {
     text.starts_with(|char: char| !char.is_ascii_digit()) && text.chars().all(is_part)
 }
 
-/// Returns the entries in their order. Of two assignments to one name, the later one counts.
+/// Parses an environment file into its entries, in file order. If a name is assigned twice, both
+/// entries are returned, and systemd uses the later one.
 pub(super) fn parse(text: &str) -> Vec<EnvFileEntry> {
     let mut scanner = Scanner {
         chars: text.chars().peekable(),

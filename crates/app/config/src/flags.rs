@@ -78,7 +78,8 @@ impl AgentFlags {
 
     /// Whether any agent setting is given, by these flags or in the environment of this process.
     pub fn has_settings(&self) -> bool {
-        // Ignore Docker's own variables, which its users have in every shell.
+        // Do not count the Docker CLI's own variables as agent settings: Docker users often have
+        // them set in every shell.
         let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
         let is_ours = |name: &String| {
             (is_setting(name) && !is_dockers(name))

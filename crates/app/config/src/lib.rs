@@ -401,9 +401,9 @@ impl Config {
         self.warnings.extend(unreachable);
     }
 
-    /// Returns an error if the advertised address is one that no other host can reach. A standalone
-    /// agent still works with it. There is no error if gossip is bound to loopback too, as with
-    /// several agents on one host.
+    /// Returns an error if the advertised address is a loopback address, which no other host can
+    /// reach. An agent without a cluster still works with such an address. Returns `None` if gossip
+    /// is also bound to loopback, as it is when several agents run on one host.
     pub fn unreachable_address_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
         let error = ConfigError::new(

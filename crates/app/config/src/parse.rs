@@ -32,11 +32,12 @@ pub const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
 pub(super) const ADVERTISE_IP_EXPECTATION: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
-/// Maximum TTL of DNS records, in seconds. Clients may use a removed service for that long.
+/// Maximum TTL of DNS records, in seconds. After an instance is removed, clients may keep using its
+/// cached address for this long.
 const DNS_TTL_SECONDS_MAX: u32 = 60;
 const DEFAULT_STATSD_PORT: u16 = 8125;
 
-/// A value, or all reasons why its text is invalid.
+/// The result of parsing a setting: its value, or all the reasons why its text is invalid.
 pub type Parsed<T> = Result<T, Vec<InvalidValue>>;
 /// A name or an address, with a port if one is given.
 pub type HostPort = (String, Option<u16>);
@@ -75,8 +76,8 @@ pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> 
 pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) -> Parsed<Vec<T>> {
     let (mut items, mut rejections) = (Vec::new(), Vec::new());
     for item in parse_list(text) {
-        // Keep passwords out of the error. A comma in a password splits the URL, so an item without
-        // `@` may still contain part of one.
+        // Keep passwords out of the error. The list is split at commas, so if a URL's password
+        // contains a comma, even an item without `@` may hold part of that password.
         let quoted = match item.rsplit_once('@') {
             Some((_, host)) => &format!("…@{host}"),
             None if text.contains('@') => HIDDEN_PLACEHOLDER,

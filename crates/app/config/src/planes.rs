@@ -18,7 +18,7 @@ const VARIABLES_IMPLYING_HAPROXY: &[&str] = &[
     HAPROXY_RELOAD_COMMAND.name(),
     HAPROXY_VERIFY_COMMAND.name(),
 ];
-/// Go Sidecar's variables that imply an Envoy on this host.
+/// Variables inherited from Go Sidecar whose presence indicates that Envoy runs on this host.
 const VARIABLES_IMPLYING_ENVOY: &[&str] = &[
     ENVOY_USE_GRPC_API.name(),
     ENVOY_GRPC_PORT.name(),

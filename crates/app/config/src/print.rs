@@ -16,7 +16,7 @@ use super::{
 const BANNER_WIDTH: usize = 50;
 
 impl Config {
-    /// Returns the setting of a variable.
+    /// Returns the setting whose environment variable is `name`.
     pub fn setting(&self, name: &str) -> Option<&Setting> {
         self.settings.iter().find(|setting| setting.name == name)
     }

@@ -53,8 +53,8 @@ impl<'a> SettingsReader<'a> {
             self.errors.push(error);
             text = default.to_owned();
         }
-        // Hide any value that contains a secret: after a missing quote or line break, the join line
-        // becomes part of another variable's value.
+        // Hide the value of any setting that contains a secret. A missing quote or line break in an
+        // environment file can make the join token part of another variable's value.
         let has_secret = token::contains_token(&text)
             || SECRET_VARIABLES
                 .iter()
@@ -184,9 +184,9 @@ impl<'a> SettingsReader<'a> {
     }
 }
 
-/// Whether a value seems to contain a comment, that is, a word that begins or ends with `#`. The
-/// end counts because systemd removes the blanks after a quoted value, so `"a" # b` arrives as `a#
-/// b`.
+/// Whether a value seems to contain a comment, that is, a word that begins or ends with `#`. A `#`
+/// at the end of a word counts because systemd removes the blanks after a quoted value: `"a" # b`
+/// arrives as `a# b`.
 fn has_comment(text: &str) -> bool {
     let mut words = text.split_whitespace();
     words.any(|word| word.starts_with('#') || word.ends_with('#'))

@@ -55,7 +55,8 @@ pub(super) enum FlagArgument {
     Many(&'static str),
 }
 
-/// Creates a row, to be completed with the builder methods. `parse` must accept `default`.
+/// Starts the definition of a setting; the builder methods add the optional parts. `parse` must
+/// accept the text `default`.
 pub const fn row<T>(
     name: &'static str,
     default: &'static str,

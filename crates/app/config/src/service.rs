@@ -36,7 +36,8 @@ pub struct ServiceSettings {
     variables: BTreeMap<String, String>,
     /// The file and line that set each variable. Variables from the unit file itself have no entry.
     locations: BTreeMap<String, String>,
-    /// Problems with lines that have no effect. Lines that set a gossip key are in `ignored_keys`.
+    /// Problems about lines that have no effect. Ignored lines that were meant to set a gossip key
+    /// are kept separately, in `ignored_keys`.
     line_problems: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
 }
@@ -67,7 +68,7 @@ enum IgnoreReason {
     InValue(usize),
     /// The line is part of a comment that begins on the given line.
     InComment(usize),
-    /// The given later line sets the variable again.
+    /// A later line, whose number this holds, sets the same variable again.
     Replaced(usize),
     /// systemd rejects the whole file because the given line is not UTF-8 text.
     NoText(usize),
@@ -82,9 +83,11 @@ impl ServiceSettings {
         }
     }
 
-    /// Adds the unit's next environment file.
+    /// Applies the contents of one of the unit's environment files, and records the lines that have
+    /// no effect. Files must be added in the order in which systemd reads them.
     pub fn add_file(&mut self, path: &str, content: &[u8]) {
-        // NUL bytes are dropped below, so that a join line in a UTF-16 file is recognised.
+        // A UTF-16 file is full of NUL bytes. They are removed below, so that a line with a join
+        // token is recognised even in such a file.
         let text = String::from_utf8_lossy(content);
         let entries = parse(&text);
         let rejected_at = first_non_text_line(&text, &entries);
@@ -107,8 +110,8 @@ impl ServiceSettings {
             };
             match reason {
                 _ if GOSSIP_KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
-                // Commented-out and overridden lines are intentional; a non-text file is reported
-                // as a whole.
+                // Report no problem for the line itself. A line is commented out or overridden on
+                // purpose, and a file that is not text is reported once, as a whole.
                 IgnoreReason::Comment | IgnoreReason::Replaced(_) | IgnoreReason::NoText(_) => {}
                 _ => self.line_problems.push(ignored.to_problem().into_warning()),
             }
@@ -249,9 +252,10 @@ impl ServiceSettings {
         let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
         match line.reason {
             IgnoreReason::NoText(_) => None,
-            // Another line sets a key, so this is just an old key kept as a comment.
+            // Another line sets a gossip key, so this commented-out line is just an old key.
             IgnoreReason::Comment if has_key => None,
-            // Another line sets a key and may well be the intended one, so only warn.
+            // Only warn about this ignored line: another line does set a gossip key, and that key
+            // may be the intended one.
             _ if has_key => Some(
                 problem
                     .fix("keep only the correct line")
@@ -267,12 +271,12 @@ impl ServiceSettings {
         }
     }
 
-    /// Returns the settings whose values differ from the environment of the `running` agent, each
-    /// with its file and line.
+    /// Returns the settings whose values in the files differ from the environment of the `running`
+    /// agent, each with its file and line.
     ///
-    /// A variable that only the running agent has is reported as removed if the files were modified
-    /// since the agent started (`are_modified`). Otherwise it must have come from elsewhere, and is
-    /// ignored.
+    /// `are_modified` says whether the files have changed since the agent started. If so, a
+    /// variable that only the running agent has is reported as removed. If not, that variable
+    /// cannot have come from the files, and is ignored.
     pub fn changed_settings(
         &self,
         running: &BTreeMap<String, String>,
@@ -314,8 +318,8 @@ pub(super) fn is_misnamed_gossip_key(name: &str, value: &str) -> bool {
 }
 
 fn intended_key_variable(name: &str) -> Option<&'static str> {
-    // Find the closest of all setting names, not just of those that set a gossip key. For example,
-    // SIDECAR_ZOEN is close to SIDECAR_JOIN, but closer to SIDECAR_ZONE.
+    // Compare the name with all settings, not just with those that set a gossip key. Otherwise a
+    // typo such as `SIDECAR_ZOEN` would be taken for `SIDECAR_JOIN` instead of `SIDECAR_ZONE`.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
     let closest = Vocabulary::from_iter(names).closest(name);
     closest.filter(|closest| GOSSIP_KEY_VARIABLES.contains(closest))

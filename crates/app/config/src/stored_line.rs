@@ -50,8 +50,8 @@ impl Config {
                 config
             }
             Ok(Some(_)) => resolve(environment)?,
-            // An OS error is not fatal: the state directory may belong to another user, or not be a
-            // directory at all.
+            // Continue without a join line after an OS error: the state directory may belong to
+            // another user, or not be a directory at all.
             Err(error) if error.raw_os_error().is_some() => {
                 let mut config = resolve(environment)?;
                 if !has_key && directory.join(JOIN_LINE_FILE_NAME).exists() {

@@ -4,8 +4,8 @@
 //! unique among the agents of a host. Agents on different hosts or in different network namespaces
 //! may still share a home directory and a port, so each directory is locked while in use.
 //!
-//! They are used only if the agent cannot write to the default directory. If they are unusable too,
-//! the agent starts with the default.
+//! A per-user directory is used only if the agent cannot write to the system-wide one. If neither
+//! is usable, the agent starts with the system-wide default.
 
 use std::{
     collections::BTreeMap,
@@ -59,8 +59,9 @@ enum StateDirectoryContents {
 }
 
 impl UserDirectories {
-    /// Returns the directories that an agent started by this process would use. `config` returns
-    /// its configuration, or `None` if that is invalid. Creates nothing.
+    /// Returns the per-user directories that an agent started by this process would use, without
+    /// creating them. The `config` callback returns that agent's configuration, or `None` if the
+    /// configuration is invalid.
     pub(super) fn find(
         is_root: bool,
         config: impl FnOnce() -> Option<Config>,
@@ -91,8 +92,9 @@ impl UserDirectories {
         found
     }
 
-    /// Returns the first usable candidate. A user without a writable home directory gets no
-    /// warning, as that is usual for services and containers.
+    /// Returns the first of the `candidates` that can be used as a private directory, and records a
+    /// warning for each one that is rejected. A missing or unwritable home directory causes no
+    /// warning, because that is normal for services and containers.
     fn first_usable(&mut self, variable: &str, candidates: Vec<PathBuf>) -> Option<PathBuf> {
         candidates.into_iter().find(|path| {
             let existing = private_directory::exists(path);
@@ -125,10 +127,12 @@ impl UserDirectories {
         (locked, locks)
     }
 
-    /// Returns whether a command may store gossip keys in the user's state directory while no agent
-    /// is running. It may if that directory already has keys, or if there is no system-wide state
-    /// directory. Otherwise the user probably means root's agent, and a new key would create a
-    /// second cluster.
+    /// Returns whether a CLI command may store gossip keys in the user's state directory while no
+    /// agent is running.
+    ///
+    /// That is allowed if the user's directory already has keys, or if no system-wide state
+    /// directory exists. In all other cases the command is probably meant for root's agent, and
+    /// storing a new key for the user would create a second cluster.
     pub fn may_store_gossip_keys(&self) -> bool {
         let has_keys =
             |path: &PathBuf| StateDirectoryContents::inspect(path) == StateDirectoryContents::Keys;
@@ -187,8 +191,9 @@ impl StateDirectoryContents {
     fn should_prefer_user_directory(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
-            // Prefer the user's keys. A single run as root leaves state without keys behind, which
-            // must not take the user's agent out of its cluster.
+            // The system-wide directory has no gossip keys, so use the user's if it has some.
+            // Running the agent once as root leaves such keyless state behind, and that must not
+            // take the user's agent out of its cluster.
             Self::WithoutKeys => own == Self::Keys,
             Self::Keys => false,
         }
@@ -226,14 +231,16 @@ impl Config {
             .is_some_and(|setting| setting.origin == ValueOrigin::Default)
     }
 
-    /// Returns the loopback address to use instead of `bind_ip`, if that address is unavailable and
-    /// this agent may do without it. `None` means that `bind_ip` stays.
+    /// Returns the loopback address to use instead of `bind_ip`, if this host cannot provide
+    /// `bind_ip` and the agent is allowed to fall back to loopback. Returns `None` if the agent
+    /// should keep `bind_ip`.
     pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
         (self.allows_loopback_fallback() && !bind_address::is_present_or_addable(bind_ip))
             .then(|| bind_address::loopback_of_same_family(bind_ip))
     }
 
-    /// Whether the agent may fall back to loopback. A user's agent serves only that user's
+    /// Whether the agent may serve the ServicePorts on loopback if it cannot use the bind address.
+    /// Only a non-root user's agent with the default bind address may: it serves just that user's
     /// programs, whereas a system-wide agent must also serve containers.
     fn allows_loopback_fallback(&self) -> bool {
         self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
@@ -250,9 +257,9 @@ pub fn user_state_directory(environment: &BTreeMap<String, String>) -> Option<Pa
     )
 }
 
-/// Returns the directory in the environment variable `name`. Relative paths are ignored, as the XDG
-/// specification demands. So are paths that are invalid as a setting, because the path is passed to
-/// commands as one.
+/// Returns the directory that the environment variable `name` holds. A relative path is ignored, as
+/// the XDG specification demands. A path that would be invalid as a setting's value is ignored too,
+/// because it is later passed to commands as a setting.
 fn base_directory(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
     let path = environment.get(name)?;
     let is_valid =

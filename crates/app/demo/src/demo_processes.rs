@@ -203,8 +203,8 @@ impl DemoProcesses {
         Ok(())
     }
 
-    /// Checks that every address and port is free, so that an error appears here and not in three
-    /// log files.
+    /// Checks that all addresses and ports that the demo needs are free. Otherwise the agents would
+    /// fail later, and the error would only appear in their log files.
     pub(super) fn ensure_ports_are_free() -> anyhow::Result<()> {
         for host in HOST_NUMBERS {
             let ip = IpAddr::from(host_ip(host));

@@ -16,7 +16,7 @@ use super::observer::AgentReport;
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for the response head.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of one JSON value in the stream; the demo's are smaller.
+/// Maximum size of one JSON message in an agent's watch stream. The demo's messages stay below it.
 const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Watches the agent at `address`, and sends its list of instances to `reports_tx` after each
@@ -24,7 +24,7 @@ const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
     while !reports_tx.is_closed() {
         let mut connected = false;
-        // Only the end of the stream is of interest, not its cause.
+        // Ignore why the stream ended: the response is always to reconnect.
         let _ = stream_reports(agent, address, &reports_tx, &mut connected).await;
         if connected {
             let (at, seen) = (Instant::now(), None);

@@ -9,7 +9,7 @@ use std::{
 use api::schema::InstanceStatus;
 use catalog::Status;
 
-/// Instances by host and ID, with name and status.
+/// Maps each instance's host and ID to its service name and status.
 pub(super) type InstanceStatuses = BTreeMap<(String, String), (String, Status)>;
 
 /// The instances that one agent reports at one time; `seen` is `None` if the agent no longer

@@ -27,7 +27,7 @@ use serde::Deserialize;
 use sys::process::signals::Signals;
 use tokio_util::sync::CancellationToken;
 
-/// Response timeout, longer than any sample service takes.
+/// Timeout for a call to a sample service. All of them respond well within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SampleService {

@@ -39,7 +39,8 @@ pub(super) struct HandlerState {
 
 impl HandlerState {
     pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
-        // A panic cannot leave a partial state, as documents are replaced as a whole.
+        // A poisoned lock is safe to use: the mirrored state is only ever replaced as a whole, so a
+        // panic cannot leave it half updated.
         sys::lock(&self.mirror)
     }
 

@@ -52,8 +52,8 @@ use self::{
 
 /// Timeout for open requests during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between two fetches of the state when the agent posts its changes. In that
-/// mode, a fetch only makes up for a post that may have been missed.
+/// Minimum interval between two fetches of the state, if the agent posts its changes to this
+/// process. Fetches are then only needed to recover from a missed post.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs `sidecar haproxy-api` until a signal stops it.

@@ -105,9 +105,9 @@ impl DecodedState {
     }
 }
 
-/// Adds a record to `state`, without its locality and private ports. The state document has no host
-/// localities and this process may run anywhere, so no instance is local and no private port is
-/// reachable.
+/// Adds a record to `state`, after removing its locality preference and its private ports. Neither
+/// is usable here: the agent's state document does not say where hosts are, and this process may
+/// run on a machine that cannot reach private ports.
 fn add_record(state: &mut CatalogState, mut record: Service, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
@@ -163,8 +163,8 @@ impl StateMirror {
         current.is_some_and(|current| document.last_changed < current.last_changed)
     }
 
-    /// Accepts a posted state unless it is older. With equal timestamps the later post wins, as
-    /// several changes may share one.
+    /// Accepts a posted state unless it is older than the current one. If the timestamps are equal,
+    /// the posted state is accepted, because several changes may share a timestamp.
     pub(super) fn apply_post(&mut self, post: PostedState) -> ApplyOutcome {
         if self.is_older(&post.state) {
             return ApplyOutcome::Stale;

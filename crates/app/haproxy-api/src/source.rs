@@ -14,16 +14,17 @@ use super::mirror::DecodedState;
 
 /// Fetch timeout, the same as in the original haproxy-api.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a state document: ten times the size for 10,000 instances.
+/// Maximum size of the agent's state document, in bytes. This is ten times the size of a state with
+/// 10,000 instances.
 pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Read timeout after which a watch is reopened, as in the original haproxy-api. It is the only way
 /// to detect a peer that vanished without closing the connection.
 pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Retry backoff. The original haproxy-api waits 5 s; a maximum of 1 s costs little, and notices a
-/// restarted agent sooner.
+/// Backoff between attempts to reach the agent. The original haproxy-api always waits 5 s. Retrying
+/// at least once a second costs little, and notices a restarted agent sooner.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// How long a restarted agent gets to learn the cluster state, if that agent has no readiness
-/// endpoint. Go Sidecar has none, and joins the cluster within this time.
+/// How long this process waits for a restarted agent to learn the cluster state, if the agent has
+/// no readiness endpoint. Go Sidecar has no such endpoint, and joins the cluster within this time.
 const AGENT_STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Error of a fetch.
@@ -56,8 +57,8 @@ pub(super) struct StateClient {
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
-    /// Whether the agent was ever unreachable. If it never was, the agent started before this
-    /// process, and is assumed to know the cluster state.
+    /// Whether this process has ever failed to reach the agent. If not, the agent was already
+    /// running when this process started, and is assumed to know the cluster state.
     was_unreachable: bool,
 }
 

@@ -29,7 +29,7 @@ pub struct PrivateContainer {
 pub enum AddressOwnership {
     /// The Docker daemon has not confirmed the address, so it may belong to any container.
     Unknown,
-    /// The container owns the address for as long as the listed bridge port and process exist.
+    /// The container owns the address for as long as `port` and `process` still exist.
     Known {
         /// The host's end of the container's veth pair, if it is on a bridge. Docker deletes it
         /// before freeing the address.

@@ -96,7 +96,8 @@ pub(crate) struct ClaimIndex {
 }
 
 impl ClaimIndex {
-    /// Replaces the claims of an instance, given its previous and its current record as readers see
+    /// Updates the index for a changed instance: removes the claims of its previous record
+    /// `before`, and adds those of its current record `now`. Both are records as snapshots show
     /// them.
     pub(crate) fn replace(&mut self, before: Option<&Service>, now: Option<&Service>) {
         let [before, now] =
@@ -150,12 +151,12 @@ impl ClaimIndex {
         entries.map(|(_, key)| &**key)
     }
 
-    /// Whether any instance that is not a tombstone has a claim that conflicts with `claim`, be
-    /// that claim in effect or waiting.
+    /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
+    /// claims count as well as those in effect.
     pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
         let claims = self.claims.range(claim.lower_bound_for_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
-        // The default mode sorts first, so the range starts there.
+        // Find all modes of this service. The range starts at the default mode, which sorts first.
         let modes = self
             .modes
             .range((claim.service.clone(), ProxyMode::default())..);

@@ -88,7 +88,7 @@ impl DepartedHost {
         }
     }
 
-    /// Returns the entry without its instances.
+    /// Returns a copy of this departed host with an empty list of instances.
     #[must_use]
     pub fn without_instances(&self) -> Self {
         Self {
@@ -105,8 +105,8 @@ impl DepartedHost {
         found.is_ok()
     }
 
-    /// Enforces the invariants of `instances`, whoever created the entry: only tombstones of this
-    /// dead host, limited in number, sorted and unique by ID.
+    /// Reduces `instances` to a limited number of this dead host's own tombstones, sorted and
+    /// unique by ID. This is needed because the entry may come from a peer or from disk.
     pub(crate) fn normalise(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;

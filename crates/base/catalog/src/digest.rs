@@ -82,7 +82,8 @@ impl fmt::Debug for Digest {
 }
 
 impl Digest {
-    /// Exclusive-or of all buckets. Equal for hosts with the same records.
+    /// Returns the XOR of all bucket hashes. Two hosts with the same live records get the same
+    /// value.
     pub fn root(&self) -> u64 {
         self.root
     }
@@ -133,8 +134,8 @@ pub fn bucket_of(record: &Service) -> usize {
     IdentityHash::new(&record.hostname, &record.id).bucket()
 }
 
-/// Hash of all fields of a record except status and timestamp, the same in all versions and on all
-/// machines.
+/// Hashes all fields of a record except its status and timestamp. The result is the same in all
+/// agent versions and on all machines.
 pub fn content_hash(record: &Service) -> u64 {
     let Service {
         id,
@@ -180,7 +181,7 @@ pub fn content_hash(record: &Service) -> u64 {
     hash.digest()
 }
 
-/// A set of buckets, each below [`BUCKET_COUNT`].
+/// A set of digest bucket indexes, each below [`BUCKET_COUNT`].
 pub type Buckets = BTreeSet<usize>;
 
 /// Size of an encoded set of buckets, in bytes.

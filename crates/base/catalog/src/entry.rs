@@ -8,13 +8,14 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
 
-/// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a
-/// tombstone (Go Sidecar: 80 s).
+/// How long a record that needs refreshes stays valid without one. After that, snapshots show it as
+/// a tombstone. Go Sidecar also uses 80 s.
 pub const RECORD_LIFESPAN: Duration = Duration::from_secs(80);
-/// Lifespan of draining records (Go Sidecar: 10 min).
+/// How long the record of a draining instance stays valid without a refresh. Go Sidecar also uses
+/// 10 minutes.
 pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
-/// Retention time of tombstones, and of records of hosts that are down, so that older records of
-/// dead instances cannot return (Go Sidecar: 3 h).
+/// How long tombstones, and the records of hosts that are down, are kept. Keeping them prevents an
+/// old record from bringing a dead instance back. Go Sidecar also uses 3 hours.
 pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 
 /// Membership state of a host, as known from gossip.
@@ -88,7 +89,8 @@ impl RecordEntry {
         if hides_ports {
             visible.ports = Some(Vec::new());
         }
-        // Reuse an equal previous value: snapshots are diffed by pointer.
+        // If the previous entry showed an equal record, reuse its `Arc`. Snapshots are compared by
+        // pointer, so a new allocation would look like a change.
         let derived = match before.map(Self::visible_record) {
             Some(previous) if **previous == visible => previous.clone(),
             _ => Arc::new(visible),

@@ -33,8 +33,8 @@ const NAME_BYTES_MAX: usize = 255;
 pub enum HomeReason {
     /// The service ran on this host alone when an agent first saw it.
     FirstStart,
-    /// The service already ran on several hosts when an agent first saw it, and callers were routed
-    /// to the oldest instance.
+    /// The service already ran on several hosts when an agent first saw it, so the host with the
+    /// oldest instance was chosen.
     Oldest,
     /// The home host was renamed.
     Rename,
@@ -52,7 +52,8 @@ pub enum HomeReason {
 /// One decision on the home of a service: which host holds its data and gets its traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeDecision {
-    /// Position in the order of decisions, starting at 1.
+    /// Sequence number of the decision, starting at 1. The decision with the highest generation is
+    /// in effect.
     pub generation: u64,
     /// The host that holds the service's data; `None` if an operator has cleared the home.
     pub host: Option<String>,
@@ -63,8 +64,8 @@ pub struct HomeDecision {
     /// Number of cluster members that the deciding host saw. Between two decisions of the same
     /// generation, the one from the larger side of a network partition wins.
     pub members: usize,
-    /// Whether a later decision has knowingly replaced this one. A decision that lost without being
-    /// replaced indicates a conflict.
+    /// Whether a later decision was made by a host that knew of this one. If this decision is not
+    /// in effect and the flag is false, the two were made independently and conflict.
     #[serde(default)]
     pub is_replaced: bool,
     /// The name of the host that made the decision, plus the client if the request came from
@@ -157,8 +158,8 @@ impl HomeDecision {
     }
 
     fn merge_duplicate(&mut self, same: &Self) {
-        // Keep one of the two duplicates whole. Mixing their fields could produce a precedence that
-        // neither decision had.
+        // Keep all fields of one duplicate, rather than merging field by field. A mix of fields
+        // could have a precedence that neither decision had.
         let order = |one: &Self| {
             (
                 one.precedence_key(),
@@ -191,8 +192,9 @@ impl Home {
         self.decision().host.as_deref()
     }
 
-    /// Returns the other hosts that were made the home by a conflicting decision: one that lost to
-    /// the current decision, although neither was made with knowledge of the other.
+    /// Returns the hosts that conflicting decisions named as the service's home. A conflicting
+    /// decision is one that lost to the current decision, although neither was made with knowledge
+    /// of the other.
     pub fn conflicting_hosts(&self) -> Vec<&str> {
         self.other_hosts(|decision| !decision.is_replaced)
     }
@@ -337,15 +339,18 @@ impl Homes {
     /// Merges the decisions of another host, as far as they fit into the table.
     pub fn merge(&mut self, other: &Self) {
         for (service, home) in other.iter() {
-            // Ignore a full table here. The agent reports it when it finds a stateful service
-            // without a home.
+            // If the table is full, skip the service. The agent reports a full table elsewhere,
+            // when it finds a stateful service without a home.
             let _ = self.add(service, &home.0);
         }
     }
 
-    /// Like [`Self::merge`], for when this host joins from another cluster. Generations of
-    /// different clusters are not comparable. If both have a home for the same service name, this
-    /// host's decisions are therefore dropped, unless the two histories have a decision in common.
+    /// Like [`Self::merge`], for when this host leaves one cluster and joins another, whose homes
+    /// are `cluster`.
+    ///
+    /// Generation numbers from different clusters are not comparable. If this host and `cluster`
+    /// both have a home for the same service name, and their histories share no decision, this
+    /// host's decisions for that service are therefore dropped.
     pub fn merge_on_cluster_join(&mut self, cluster: &Self) {
         self.0.retain(|service, own| {
             let theirs = cluster.get(service);
@@ -390,7 +395,8 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
                 decision.by.clear();
             }
             if is_valid_name(&service) && !decisions.is_empty() {
-                // Ignore a full table: no agent stores or sends more than `HOMES_MAX` homes.
+                // This cannot overflow the table for valid input, because no agent stores or sends
+                // more than `HOMES_MAX` homes. Ignore any excess.
                 let _ = homes.add(&service, &decisions);
             }
         }

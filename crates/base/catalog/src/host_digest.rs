@@ -32,7 +32,8 @@ pub(crate) struct HostDigest {
 }
 
 impl HostDigest {
-    /// Replaces an instance's previous record by its current one.
+    /// Updates both hashes for a changed instance: removes its previous record `before`, and adds
+    /// its current record `now`.
     pub(crate) fn replace(
         &mut self,
         identity: IdentityHash,
@@ -62,10 +63,12 @@ fn host_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
-/// One digest per host of a snapshot; see the module documentation.
+/// One hash for each host in a snapshot, which summarises that host's records. Agents compare these
+/// hashes to find the hosts whose records they need to exchange.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostDigests {
-    /// Each host's root hash with flags, keyed by the hash of its name.
+    /// Maps the hash of each host's name to the hash of that host's records. The two lowest bits of
+    /// the latter hold flags; see [`FLAGS_MASK`].
     hosts: HashMap<u64, u64>,
 }
 

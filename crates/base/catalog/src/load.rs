@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use crate::{Service, Timestamp};
 
-/// Maximum number of instances on one host. It leaves room for the old and new instances while a
-/// static services file of the maximum size is replaced.
+/// Maximum number of instances on one host. The limit allows for a static services file of the
+/// maximum size being replaced, when its old and new instances briefly exist together.
 pub const HOST_INSTANCES_MAX: usize = 25_000;
 /// Maximum total number of ports over all instances of one host.
 pub const HOST_PORTS_MAX: usize = 32_768;
@@ -35,7 +35,7 @@ impl HostLoad {
         self.ports += ports;
     }
 
-    /// The inverse of [`Self::add`].
+    /// Removes an instance with this many ports from the counts.
     pub fn remove(&mut self, ports: usize) {
         self.instances -= 1;
         self.ports -= ports;

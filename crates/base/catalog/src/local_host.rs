@@ -16,12 +16,12 @@ use crate::{
 pub struct LocalHost {
     /// The address that this host advertises to the cluster, if known.
     pub address: Option<IpAddr>,
-    /// Ports announced at `address` that this host must reach at a local interface address instead,
-    /// because it is behind NAT.
+    /// For a host behind NAT: maps each port that is announced at the public `address` to the local
+    /// interface address at which this host must connect to it.
     pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Ports announced at `address` that this host reaches at a loopback address instead. The
-    /// static services file lists them under one of this host's `own_names`, and their servers may
-    /// accept local clients only over loopback.
+    /// Maps ports that are announced at `address` to the loopback address at which this host
+    /// connects to them instead. These are ports that the static services file lists under one of
+    /// `own_names`. Their servers may accept local clients only over loopback.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
@@ -33,8 +33,9 @@ pub struct LocalHost {
     /// Whether the agent is still waiting for Docker's list of published ports. Routes computed
     /// without that list could let HAProxy or Envoy bind a port that a container needs.
     pub awaits_published_ports: bool,
-    /// The ServicePorts of containers that are about to start. Such a container might publish the
-    /// same port numbers, so they stay in this set until its published ports are known.
+    /// The ServicePorts of containers that are about to start. Such a container might publish a
+    /// host port with the same number as its ServicePort. Each ServicePort stays in this set until
+    /// the container's published ports are known.
     pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
@@ -46,7 +47,8 @@ pub struct LocalHost {
     pub agent_ports: Vec<u16>,
     /// Names of the members to which this host cannot connect.
     pub unreachable: BTreeSet<String>,
-    /// Whether the built-in proxy runs beside HAProxy or Envoy, which may occupy the ServicePorts.
+    /// Whether HAProxy or Envoy runs in addition to the built-in proxy. That other proxy may have
+    /// bound the ServicePorts.
     pub has_other_proxy: bool,
     /// Tunnel keys, one derived from each valid gossip key, in keyring order.
     pub tunnel_keys: Vec<TunnelKey>,
@@ -73,14 +75,14 @@ pub struct LocalHost {
     /// Whether the agent has just started, and has not yet asked the other members whether a
     /// service's data has moved to another host.
     pub awaits_homes: bool,
-    /// Containers of this host's projects that may need an operator's attention. Their services are
-    /// not in `unshared_services`.
+    /// The Compose containers on this host that may need an operator's attention. A service that is
+    /// reported here is not also listed in `unshared_services`.
     pub projects: LocalProjects,
 }
 
 impl LocalHost {
-    /// Whether this address is only meaningful on this host (the bind address or a bridge), so that
-    /// other hosts may use it too.
+    /// Whether `ip` is the bind address or the address of a local bridge. Such an address does not
+    /// identify this host, because other hosts may have the same one.
     pub fn is_host_local_address(&self, ip: IpAddr) -> bool {
         self.address != Some(ip) && (self.bind == Some(ip) || self.bridge_addresses.contains(&ip))
     }

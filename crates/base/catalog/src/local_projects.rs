@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// This host's Compose containers that may need an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalProjects {
-    /// Running containers that this host's placement (its assigned services) does not cover, by
-    /// `PROJECT/SERVICE`.
+    /// Running containers that were not started as part of the services assigned to this host,
+    /// keyed by `PROJECT/SERVICE`.
     pub uncovered: BTreeMap<String, UnplacedContainer>,
     /// Services for which a stand-in (the local placeholder for a remote service) may still be
     /// waiting, by `PROJECT/SERVICE`. Each maps to all known services of its project.
@@ -37,16 +37,18 @@ pub struct UnplacedContainer {
     pub coverage: PlacementStatus,
 }
 
-/// How a running container's service relates to the services assigned to this host (its placement).
-/// Except for `Tool`, the container was started without the override file of `sidecar compose`.
+/// Whether a running container's service is assigned to this host, to another host, or to none. In
+/// all variants but `Tool`, the container was started without the override file that `sidecar
+/// compose` generates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlacementStatus {
     /// The service is assigned to this host.
     PlacedHere,
     /// The service is assigned to other hosts.
     PlacedElsewhere,
-    /// The project has a placement, but the service is not known to be placed on any host. Also
-    /// used if no placement is stored, but other containers of the project were started with one.
+    /// The project has services assigned to this host, but this service is not known to be assigned
+    /// to any host. Also used if no assignment is stored, although other containers of the project
+    /// were started with one.
     Unknown,
     /// The service belongs to a Compose profile, and is meant for one-off use with `docker compose
     /// run`.

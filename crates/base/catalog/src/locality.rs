@@ -26,9 +26,10 @@ impl Locality {
 /// Which instances the clients of a service prefer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LocalityPolicy {
-    /// Instances on the same host, then in the same zone, then in the same region.
+    /// Prefer instances on the same host, then those in the same zone, then those in the same
+    /// region.
     Host,
-    /// Instances in the same zone, then in the same region.
+    /// Prefer instances in the same zone, then those in the same region.
     Zone,
 }
 

@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
 const TUNNEL_TYPE_PREFIX: &str = "tunnel-";
-/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL_TYPE_PREFIX`].
+/// Prefix of a port's type in gossip if its claim is [`ClaimState::Waiting`]. If the type also has
+/// [`TUNNEL_TYPE_PREFIX`], this prefix comes first.
 const WAITING_TYPE_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
@@ -57,7 +58,8 @@ impl Protocol {
 /// One port of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Port {
-    /// The protocol: `tcp` or `udp`. Any other value from a peer is kept, but never routed.
+    /// The protocol: `tcp` or `udp`. Any other value from a peer is kept, but no traffic is routed
+    /// to such a port.
     pub kind: String,
     /// Actual port of the instance at [`Port::ip`].
     pub port: u16,
@@ -79,9 +81,10 @@ pub enum ClaimState {
     /// state.
     #[default]
     Holding,
-    /// The service uses the ServicePort temporarily, until the previous owner's host returns. Older
-    /// agents must route such a port, so it is gossiped as an ordinary one, and they drop this
-    /// state when they relay the record.
+    /// The service uses the ServicePort temporarily, until the previous owner's host returns.
+    ///
+    /// Such a port is gossiped as an ordinary port, because older agents must route it too. Those
+    /// agents drop this state when they relay the record.
     Acting,
     /// The claim has no effect, because another service owns the ServicePort, or other instances of
     /// this service use a different proxy mode.
@@ -115,8 +118,8 @@ pub enum PortAccess {
     Public,
     /// The port is private, and other hosts reach it through a tunnel.
     Tunnel,
-    /// The port is reachable only on its own host: it is private, and the host has no key for
-    /// tunnels. Such ports come last in a record.
+    /// The port is reachable only on its own host: it is private, and that host has no gossip key
+    /// to set up tunnels. Such ports are listed last in a record.
     Local,
 }
 

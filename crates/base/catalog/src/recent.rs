@@ -3,12 +3,14 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-/// Lower and upper bound on the maximum length of the list. A full list is discarded and restarted,
-/// which forces the next snapshot comparison to visit all records of the changed hosts. That costs
-/// more for a host with many records, so such a host gets a higher maximum.
+/// The range within which the capacity of the list of recent changes is chosen.
+///
+/// A full list is discarded, which forces the next snapshot comparison to visit all records of the
+/// changed hosts. That is more expensive for a host with many records, so the capacity grows with
+/// the host's number of records.
 const LIST_LENGTH_BOUNDS: RangeInclusive<usize> = 64..=1024;
-/// The list may hold one change for every this many records of the changed host, within
-/// [`LIST_LENGTH_BOUNDS`].
+/// Scales the capacity of the list of recent changes: the capacity is the changed host's number of
+/// records divided by this value, clamped to [`LIST_LENGTH_BOUNDS`].
 const RECORDS_PER_RETAINED_CHANGE: usize = 8;
 
 /// A node in the linked list of recent changes. It identifies a record that was stored or removed.

@@ -23,9 +23,9 @@ pub enum Status {
     Tombstone = 1,
     /// 2: the instance failed its health check.
     Unhealthy = 2,
-    /// 3: not checked yet, or the check itself broke.
+    /// 3: the instance has not been checked yet, or its health check could not be run.
     Unknown = 3,
-    /// 4: draining, as requested by its owner.
+    /// 4: the instance is being drained, as requested on its own host.
     Draining = 4,
 }
 
@@ -42,7 +42,7 @@ impl Status {
         }
     }
 
-    /// The number on the wire.
+    /// Returns the number that represents this status in JSON records.
     pub fn as_wire(self) -> u8 {
         self as u8
     }
@@ -194,7 +194,7 @@ impl Service {
         self.tags.is_in_project().then_some(project)
     }
 
-    /// Proxy mode; `None` for an unknown one.
+    /// Parses the `proxy_mode` field. Returns `None` if the mode is unknown.
     pub fn mode(&self) -> Option<ProxyMode> {
         ProxyMode::parse(&self.proxy_mode)
     }
@@ -209,8 +209,8 @@ impl Service {
         self.status == Status::Alive
     }
 
-    /// Whether other hosts cannot route to one of the instance's ports, because its host has no
-    /// gossip key.
+    /// Whether the instance has a private port that other hosts cannot reach. That happens if the
+    /// instance's host has no gossip key, and therefore cannot accept tunnels.
     pub fn has_port_without_tunnel(&self) -> bool {
         self.port_list()
             .iter()

@@ -16,9 +16,11 @@ use std::{
 
 use crate::Service;
 
-/// How long a host that was declared dead is still expected to return. This covers an outage of 8
-/// s: such an outage ends up to 5 s after the host is declared dead, and gossip needs a few more
-/// seconds until both sides have refuted the reports of their death.
+/// How long a host that was declared dead is still expected to return.
+///
+/// The value is chosen to ride out an outage of 8 s. Such an outage ends up to 5 s after the host
+/// is declared dead. Gossip then needs a few more seconds until the host and its peers have refuted
+/// the reports of each other's death.
 pub const SILENT_HOST_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time allowed for a host that was wrongly declared dead to refute that in gossip.

@@ -214,8 +214,8 @@ impl Snapshot {
         host.is_some_and(|host| host.had_instance(&instance.id))
     }
 
-    /// All records in these buckets as their own hosts wrote them, ordered by host and ID. Leaves
-    /// out expired records and those of dead hosts.
+    /// Returns the records in these digest buckets, as their own hosts wrote them, ordered by host
+    /// and ID. Leaves out expired records and those of dead hosts.
     pub fn records_in_buckets(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
         let records = self
             .hosts
@@ -236,8 +236,9 @@ impl Snapshot {
         (!entry.is_derived_tombstone()).then_some(&entry.record)
     }
 
-    /// Returns the root hash of the digest with this host's own records left out. A cluster in
-    /// which this host is not a member computes its root hash in that way.
+    /// Returns the digest's root hash without this host's own records. Agents that do not count
+    /// this host as a member leave those records out too, so their root hash is comparable to this
+    /// one.
     pub fn digest_root_of_other_hosts(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
@@ -307,7 +308,8 @@ impl Snapshot {
         differences
     }
 
-    /// Instances by service name, each list by timestamp ascending (ties by host and ID).
+    /// Groups the instances by service name. Each group is sorted by timestamp, oldest first, and
+    /// then by host and ID.
     pub fn instances_by_service_name(&self) -> BTreeMap<&str, Vec<&Arc<Service>>> {
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         for service in self.services() {

@@ -33,12 +33,15 @@ use crate::{
     entry::{HostMembership, RecordEntry, RecordValidity, lifespan},
 };
 
-/// Maximum number of tombstones kept for one host. The oldest are dropped first, and the newest
-/// dropped timestamp is remembered. A record of an unknown instance that is not newer than that
-/// timestamp is accepted only from the instance's own host.
+/// Maximum number of tombstones kept for one host. The oldest are dropped first.
+///
+/// The timestamp of the newest dropped tombstone is remembered. A record of an unknown instance
+/// that is no newer than this timestamp may describe a deleted instance, so it is accepted only
+/// from the instance's own host.
 pub const HOST_TOMBSTONES_MAX: usize = 256;
-/// Maximum age of a record that needs refreshes. Older records are rejected, because the tombstone
-/// that would override them may already be deleted (Go Sidecar: tombstone lifespan + 1 min).
+/// Maximum age of a record whose host must refresh it periodically. An older record is rejected,
+/// because a tombstone that would override it may already have been deleted. As in Go Sidecar, the
+/// value is the tombstone lifespan plus one minute.
 pub const RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
@@ -60,13 +63,16 @@ pub enum RecordAuthor {
     /// This host wrote the record. Its timestamp is always accepted, even if the local clock was
     /// set far back.
     Own,
-    /// A peer sent the record. A timestamp far in the future is rejected. A draining instance stays
-    /// draining when it is reported alive, because Go Sidecar never gossips a drain and its next
-    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] are exempt: they announce
+    /// A peer sent the record. A timestamp far in the future is rejected.
+    ///
+    /// If the stored instance is draining and the record reports it as alive, the instance stays
+    /// draining. Go Sidecar never gossips a drain, so its next refresh would otherwise undo the
+    /// drain. This rule does not apply to hosts under [`ExpiryPolicy::Membership`], which announce
     /// both the start and the end of a drain.
     Peer,
-    /// The instance's own host sent the record. Treated like `Peer`, except that the record is
-    /// accepted even if it is older than a tombstone that was dropped.
+    /// The instance's own host sent the record. It is treated as for `Peer`, with one exception: a
+    /// record of an unknown instance is accepted even if it is no newer than
+    /// [`Snapshot::newest_dropped_tombstone`].
     Origin,
 }
 
@@ -136,14 +142,14 @@ impl CatalogState {
         &self.view
     }
 
-    /// Checks that the timestamp of a peer's record is plausible. An old timestamp is valid if the
-    /// record's host is a member whose records need no refreshes.
+    /// Checks that the timestamp of a peer's record is neither too old nor too far in the future.
+    /// There is no age limit if the record's host is a member whose records need no refreshes.
     ///
     /// # Errors
     /// The reason why the timestamp is rejected.
     pub fn check_timestamp(&self, record: &Service, now: Now) -> Result<(), RecordRejection> {
-        // A host that is down is not in `members`, so the strict age limit applies to its late
-        // records.
+        // A host that is down is not in `members`, so the age limit applies to any of its records
+        // that arrive late.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
         if !needs_no_refresh && record.updated < now.wall.minus(RECORD_AGE_MAX) {
@@ -155,11 +161,12 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Merges one record: a peer's, or one this host just wrote. The state keeps the given `Arc`.
+    /// Merges one record into the state. The record comes from a peer, or was just written by this
+    /// host. If it is passed as an `Arc`, the state stores that `Arc` instead of a copy.
     ///
     /// # Errors
-    /// Rejects a peer's record with an impossible timestamp, or beyond its host's instance limit;
-    /// the state is unchanged then.
+    /// Rejects a peer's record if its timestamp is implausible, or if its host has reached the
+    /// instance limit. The state is then unchanged.
     pub fn apply(
         &mut self,
         record: impl Into<Arc<Service>>,
@@ -187,8 +194,8 @@ impl CatalogState {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
         } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
-            // The instance is unknown, but it may have been removed by a tombstone that was since
-            // dropped. Only the instance's own host knows whether it still exists.
+            // The instance is unknown here, but that may be because its tombstone was dropped. Only
+            // the instance's own host knows whether the instance still exists.
             if record.is_tombstone() {
                 return Ok(MergeOutcome::Known);
             }
@@ -212,8 +219,9 @@ impl CatalogState {
         let membership = self.host_membership(&name);
         let updated = record.updated;
         if membership == HostMembership::Down {
-            // Keep the host marked as down for a full tombstone lifespan from now. If the mark
-            // expired before this record does, the record would appear to be alive.
+            // Keep the host marked as down for a full tombstone lifespan from now. Only that mark
+            // makes the host's records appear as tombstones, so it must not expire before this
+            // record.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
             self.remove_changed_silent_instance(&record);
@@ -230,10 +238,11 @@ impl CatalogState {
         })))
     }
 
-    /// Adds a record copied from another agent's snapshot. That agent has already turned the
-    /// records of dead hosts into tombstones, so the record's host is marked as up here. The
-    /// record's own timestamp serves as the current time, so that it is never rejected as being in
-    /// the future.
+    /// Adds a record copied from another agent's snapshot.
+    ///
+    /// The record's host is always marked as up, because the other agent has already turned the
+    /// records of dead hosts into tombstones. The record's own timestamp is used as the current
+    /// time, so that the record is never rejected as being in the future.
     pub fn add_mirrored_record(&mut self, record: Arc<Service>, monotonic: Instant) {
         let now = Now {
             wall: record.updated,
@@ -250,12 +259,12 @@ impl CatalogState {
         self.mark_up(name, expiry_policy, None, now)
     }
 
-    /// Marks a down member as up again, with an agent that `started` at the given time. Does
-    /// nothing unless the member is down.
+    /// Marks a member that was down as up again. `started` is the start time of its agent. Does
+    /// nothing if the member is not down.
     ///
-    /// Docker may have reassigned ephemeral ports in the meantime. Snapshots therefore show healthy
-    /// instances that have such a port and an older record as `Unknown`, until a newer record
-    /// arrives. Peers get the records unchanged.
+    /// Docker may have reassigned ephemeral ports while the member was down. If a healthy instance
+    /// has such a port and its record is older than `started`, snapshots therefore show it as
+    /// `Unknown` until a newer record arrives. Peers still get the unchanged record.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
         if self.host_membership(name) != HostMembership::Down {
             return Vec::new();
@@ -319,8 +328,8 @@ impl CatalogState {
         self.view.version += 1;
     }
 
-    /// Marks a member as down after it has died or left: its records read as tombstones until it
-    /// returns.
+    /// Marks a member as down after it has died or left. Snapshots show its records as tombstones
+    /// until the member returns.
     pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
         let before = self.host_membership(name);
         if before == HostMembership::Down {
@@ -350,8 +359,8 @@ impl CatalogState {
                 // have no deadlines of their own.
                 self.view.hosts.remove_mut(&host);
                 self.view.version += 1;
-                // Any number of records may have gone, so the list of recent changes is no longer
-                // valid.
+                // This removed an arbitrary number of records without listing them as recent
+                // changes, so discard that list.
                 self.view.recent = None;
                 continue;
             };
@@ -374,14 +383,16 @@ impl CatalogState {
         changes
     }
 
-    /// Removes every record timestamped after `limit`, including own ones, as if never received: no
-    /// tombstone remains, and older records may arrive again. Visits all records.
+    /// Removes every record with a timestamp after `limit`, including those of the local host. No
+    /// tombstone is left behind, so older versions of these records can be accepted again. Takes
+    /// time linear in the number of records.
     pub fn forget_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
         self.forget_matching(now, |_, updated| updated > limit)
     }
 
-    /// Removes all records, tombstones included, of every host but this one, and forgets which
-    /// hosts are down. Members stay members. Visits all records.
+    /// Removes all records, tombstones included, of every host except `hostname`, and forgets which
+    /// hosts are down. The list of members is unchanged. Takes time linear in the number of
+    /// records.
     pub fn forget_other_hosts(&mut self, hostname: &str, now: Now) -> Vec<Change> {
         self.unmark_silent_hosts(|_| true);
         let changes = self.forget_matching(now, |host, _| host != hostname);
@@ -450,8 +461,8 @@ impl CatalogState {
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
-    /// Whether any instance that is not a tombstone has a claim that conflicts with `claim`, be
-    /// that claim in effect or waiting.
+    /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
+    /// claims count as well as those in effect.
     pub fn has_conflict(&self, claim: &PortClaim) -> bool {
         self.claims.has_conflict(claim)
     }
@@ -507,8 +518,9 @@ impl CatalogState {
         })
     }
 
-    /// Changes the records of an existing host, given its previous and its current membership
-    /// state. Returns the changes visible to readers.
+    /// Runs `change` on the records of the host `name`, and returns the changes that snapshots will
+    /// show. `before` and `membership` are the host's previous and current membership state. Does
+    /// nothing if the host has no records.
     fn update_host(
         &mut self,
         name: &Arc<str>,

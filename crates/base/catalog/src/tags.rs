@@ -13,7 +13,8 @@ use std::net::IpAddr;
 
 use crate::{ClaimState, Port, PortAccess, StickyMode};
 
-/// Prefix of the port type in the entry that carries the tags.
+/// Tags are gossiped as an extra entry in the `Ports` list. That entry's type starts with this
+/// prefix.
 const TAGS_PORT_TYPE_PREFIX: &str = "traits ";
 const PROJECT_TAG: &str = "project";
 const DATA_TAG: &str = "data";
@@ -26,8 +27,8 @@ const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const HELD_BY_DEPLOY_TAG: &str = "held";
-/// Name of the tag that [`Tags::is_fallback`] reads. Agents of version 0.5.0 also route by this
-/// tag, but they set it only until the health check has passed once.
+/// Name of the tag that [`Tags::is_fallback`] reads. Agents of version 0.5.0 route by the same tag.
+/// Unlike this version, they remove it as soon as the instance's health check has passed once.
 const FALLBACK_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
@@ -36,8 +37,9 @@ const FALLBACK_TAG: &str = "unproven";
 pub struct Tags(pub(crate) Box<str>);
 
 impl Tags {
-    /// Whether the instance is part of a Compose project: its service is named `PROJECT/SERVICE`,
-    /// and containers on other hosts reach it through stand-ins (local placeholder containers).
+    /// Whether the instance is part of a Compose project. Its service is then named
+    /// `PROJECT/SERVICE`, and containers on other hosts reach it through a stand-in on their own
+    /// host.
     pub fn is_in_project(&self) -> bool {
         self.value(PROJECT_TAG).is_some()
     }
@@ -151,12 +153,14 @@ impl Tags {
     }
 
     /// Whether the instance has the label `Locality=any` and is published on a loopback address.
-    /// Other instances need no such tag, because `any` is their default.
+    /// The tag is recorded only for such instances, because `any` is already the default for all
+    /// others.
     pub fn has_any_locality(&self) -> bool {
         self.value(ANY_LOCALITY_TAG).is_some()
     }
 
-    /// Records the label `Locality=any`; see [`Self::has_any_locality`].
+    /// Records that the instance has the label `Locality=any`, so its clients do not prefer nearby
+    /// instances; see [`Self::has_any_locality`].
     pub fn set_any_locality(&mut self) {
         self.add(ANY_LOCALITY_TAG, "");
     }
@@ -209,8 +213,8 @@ impl Tags {
         self.add(FALLBACK_TAG, "");
     }
 
-    /// Clears [`Self::is_fallback`], so that only the instance's status decides whether it gets
-    /// traffic.
+    /// Removes the tag that [`Self::is_fallback`] reads. The instance then gets traffic only if its
+    /// status allows it.
     pub fn clear_fallback(&mut self) {
         self.remove(FALLBACK_TAG);
     }
@@ -221,7 +225,7 @@ impl Tags {
         self.value(HELD_BY_DEPLOY_TAG).is_some()
     }
 
-    /// Marks the instance as draining only because a deploy holds it back.
+    /// Records that the instance is draining only because a deploy is keeping traffic away from it.
     pub fn set_held_by_deploy(&mut self) {
         self.add(HELD_BY_DEPLOY_TAG, "");
     }

@@ -24,7 +24,7 @@ pub struct GuestAccess {
     pub only: GuestScope,
 }
 
-/// A member that accepts tunnels.
+/// How to reach a cluster member that accepts tunnels (encrypted connections between proxies).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelHost {
     /// The member's gossip address, which also accepts tunnels.
@@ -33,7 +33,8 @@ pub struct TunnelHost {
     pub is_private: bool,
 }
 
-/// This host's identity in tunnels, the peers that it rejects, and its guests.
+/// What this host needs to authenticate tunnels: its own key, the expelled hosts that it rejects,
+/// and the guests that it admits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelTrust {

@@ -51,8 +51,8 @@ const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a list response, such as the container list. One container takes one to four
 /// kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of one event, in bytes. Like the inspect response below, an event includes all of
-/// the container's labels.
+/// Maximum size of one Docker event, in bytes. The limit is large because an event includes all of
+/// the container's labels, as does an inspect response.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECT_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the `/info` response, which is usually a few kilobytes.
@@ -219,7 +219,7 @@ impl DockerClient {
             filters_query_string(&[Filter::Id(id)])
         );
         let mut listing = self.fetch_listing(&path).await?;
-        // The filter also matches longer IDs with this prefix.
+        // Docker's `id` filter matches by prefix, so keep only the exact match.
         listing.containers.retain(|container| container.id == id);
         listing
             .unreadable
@@ -518,13 +518,13 @@ pub enum Filter<'a> {
     Id(&'a str),
     /// Matches a label, given as `NAME` or `NAME=value`.
     Label(&'a str),
-    /// A container that runs, and is not paused.
+    /// Matches containers that are running and not paused.
     Running,
-    /// A container with a mount at this path.
+    /// Matches containers that have a mount at this path.
     MountAt(&'a str),
-    /// A container in the network with this name.
+    /// Matches containers that are attached to the network with this name.
     Network(&'a str),
-    /// A pattern for the name of an image.
+    /// Matches images whose name fits this pattern.
     Reference(&'a str),
 }
 

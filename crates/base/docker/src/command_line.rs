@@ -28,12 +28,13 @@ use crate::error::EngineError;
 
 /// Value of the `Host` header, which the Docker daemon ignores.
 pub(crate) const HOST_HEADER_VALUE: &str = "docker";
-/// Timeout for a pooled connection to respond to a ping, and for `docker` to report why it failed.
+/// How long to wait for a pooled connection to respond to a ping. Also limits the wait for a failed
+/// `docker` process to print its error.
 const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the response to a ping.
 const PING_RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of idle connections in the pool. A deploy uses one for each service that it
-/// replaces concurrently.
+/// Maximum number of idle connections in the pool. A deploy needs one connection for each service
+/// that it replaces concurrently.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// The `docker` command, and its pool of idle connections.
@@ -91,9 +92,11 @@ impl CliConnectionPool {
         }
     }
 
-    /// Takes a usable connection from the pool. Podman and socket proxies close idle connections. A
-    /// read-only request can be retried on a new connection, but a mutating one cannot, so for
-    /// those the connection is pinged first.
+    /// Takes an idle connection from the pool for a request with this `method`.
+    ///
+    /// Podman and socket proxies close idle connections. A read-only request can then be retried on
+    /// a new connection, but a mutating request cannot. The connection is therefore pinged before a
+    /// mutating request.
     async fn take_idle(&self, method: &Method) -> Option<Connection> {
         let mut connection = lock(&self.idle).pop()?;
         let check = async {

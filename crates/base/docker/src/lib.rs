@@ -4,10 +4,10 @@
 //! daemon's socket (module `transport`). CLI commands go through the user's `docker` binary, so
 //! that Docker contexts work (module `command_line`).
 //!
-//! We do not use `bollard`, because its models are closed enums. One container in a state that it
-//! does not know, such as an older Podman's `stopped`, makes the whole list undecodable, and the
-//! agent would see no containers at all. Here, unknown values stay strings, and an undecodable
-//! container is set aside. This client also copes with socket proxies, has its own deadlines, and
+//! We do not use `bollard`, because its models are closed enums. With `bollard`, one container in
+//! an unknown state, such as an older Podman's `stopped`, makes the whole list undecodable, and the
+//! agent would see no containers at all. This client keeps unknown values as strings, and skips a
+//! container that it cannot decode. It also copes with socket proxies, has its own deadlines, and
 //! adds no dependency to the build.
 
 mod client;

@@ -99,9 +99,10 @@ impl SocketPathState {
     }
 }
 
-/// Adds the remedy for a socket on which no daemon listens. It never suggests the default socket in
-/// place of a configured one: that would bypass a socket proxy, and give the agent full control of
-/// the host.
+/// Adds the remedy for a socket path at which no Docker daemon listens.
+///
+/// If the user configured another socket, the remedy never suggests switching to the default one.
+/// That could bypass a Docker socket proxy, and give the agent full control of the host.
 fn with_missing_socket_remedy(
     problem: Problem,
     socket: &Path,

@@ -1,5 +1,5 @@
-//! Signals in container events and inspections. They use Linux's numbers, since the daemon runs on
-//! Linux. Pure.
+//! Parses the signals in container events and inspections. The numbers are Linux's, because the
+//! Docker daemon runs on Linux. No I/O.
 
 const SIGINT: u8 = 2;
 const SIGQUIT: u8 = 3;

@@ -1,8 +1,8 @@
-//! TLS for the connection to a Docker daemon, with the files that Docker's command line uses.
+//! TLS for the connection to a Docker daemon, using the same certificate files as the Docker CLI.
 //!
-//! Separate from the certificates of health checks (`net::connector`): a daemon has a certificate
-//! authority of its own. The files are read for each connection, so renewed ones take effect at
-//! once.
+//! This is separate from the TLS setup of health checks (`net::connector`), because a daemon has
+//! its own certificate authority. The files are read for each connection, so renewed certificates
+//! take effect at once.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -17,7 +17,7 @@ use net::{
 };
 use sys::files::user_file;
 
-/// Maximum size of a file, in bytes.
+/// Maximum size of a certificate or key file, in bytes.
 const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts TLS on a connection. The Docker daemon's certificate must be valid for `host`.
@@ -31,7 +31,7 @@ pub(crate) async fn connect_tls(
 ) -> Result<TlsStream<TcpStream>, String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let directory = certificates.map(Path::to_owned);
-    // Reading files may block.
+    // Load the configuration on a blocking thread, because it reads certificate files.
     let config = sys::task::spawn_blocking(move || load_client_config(directory.as_deref()))
         .await
         .map_err(|error| error.to_string())??;

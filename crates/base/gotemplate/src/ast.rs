@@ -18,7 +18,8 @@ pub(crate) type NodeList = Vec<Node>;
 pub(crate) enum Node {
     /// Literal text, given as its range in the source.
     Text(Span),
-    /// An action. It prints the value of its pipeline, unless that declares or assigns a variable.
+    /// A `{{ pipeline }}` action. It prints the pipeline's value, unless the pipeline declares or
+    /// assigns a variable.
     Action(Pipeline),
     Condition(Condition),
     Range(Range),

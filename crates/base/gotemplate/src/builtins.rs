@@ -134,8 +134,8 @@ fn builtin_index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     Ok(value)
 }
 
-/// Converts `index` to a position in a sequence of `length`. The end is accepted if `end_allowed`
-/// is set.
+/// Converts `index` to a position in a sequence with `length` elements. The position `length`
+/// itself is valid only if `end_allowed` is set, as for the end of a slice.
 fn checked_position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
     let number = match index {
         Value::Nil => return Err("cannot index slice/array with nil".to_owned()),

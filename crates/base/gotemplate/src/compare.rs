@@ -34,7 +34,7 @@ pub(crate) fn equal(left: &Value, right: &Value) -> Result<bool, String> {
         (Value::Time(left), Value::Time(right)) => Ok(left == right),
         (Value::Object(left), Value::Object(right)) => Ok(Arc::ptr_eq(left, right)),
         (Value::Nil, Value::Nil) => Ok(true),
-        // Only a list or map can be nil, and an empty one represents nil.
+        // Only a list or a map can equal nil. An empty one stands for Go's nil slice or map.
         (Value::Nil, other) | (other, Value::Nil) => Ok(match other {
             Value::List(items) => items.is_empty(),
             Value::Map(map) => map.entries.is_empty(),

@@ -71,7 +71,7 @@ impl<'t> Executor<'t, '_> {
         )
     }
 
-    /// Evaluates `operand`, and calls it with `given` if it is callable.
+    /// Evaluates `operand`. If it is a function or method, calls it with the arguments in `given`.
     fn eval_operand(
         &mut self,
         dot: &Value,
@@ -117,7 +117,8 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    /// Evaluates `receiver.A.B`, and calls the last field or method with `given`.
+    /// Evaluates a chain such as `receiver.A.B`. The arguments in `given` are passed only to the
+    /// last field or method.
     fn eval_field_chain(
         &mut self,
         dot: &Value,
@@ -241,7 +242,7 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Evaluates `and` or `or` with short-circuiting. Returns the first argument whose truth value
-    /// equals `decides`, or else the last argument.
+    /// equals `short_circuits_on`, or else the last argument.
     fn eval_and_or(
         &mut self,
         dot: &Value,
@@ -258,7 +259,8 @@ impl<'t> Executor<'t, '_> {
         Ok(given.last.cloned().unwrap_or(value))
     }
 
-    /// Evaluates the arguments of a function, each for the parameter at its position.
+    /// Evaluates the arguments of a function call. `parameter` returns the type that the function
+    /// expects at each position.
     fn eval_arguments(
         &mut self,
         dot: &Value,

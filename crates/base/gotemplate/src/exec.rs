@@ -51,7 +51,8 @@ pub(crate) struct Executor<'t, 'f> {
     depth: u32,
 }
 
-/// Control flow after a list of nodes.
+/// How execution continues after a list of nodes: normally, or with a `break` or `continue` of the
+/// enclosing loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LoopFlow {
     Next,
@@ -89,7 +90,8 @@ impl<'t> Executor<'t, '_> {
         &self.template.source[span.start as usize..span.end as usize]
     }
 
-    /// Counts one step, and one more for every [`BYTES_PER_STEP`] bytes of text produced.
+    /// Counts one execution step, plus one for every [`BYTES_PER_STEP`] of the `bytes` of text that
+    /// it handles. Fails if the step limit is exceeded.
     pub(crate) fn count_step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
         self.steps += 1 + (bytes / BYTES_PER_STEP) as u64;
         if self.steps > EXEC_STEPS_MAX {
@@ -99,7 +101,7 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    /// Runs `body` one level deeper, or fails at the maximum depth.
+    /// Runs `body` with the nesting depth increased by one. Fails if the maximum depth is reached.
     pub(crate) fn run_nested<T>(
         &mut self,
         span: Span,
@@ -273,8 +275,8 @@ impl<'t> Executor<'t, '_> {
         Ok(flow)
     }
 
-    /// Runs one iteration of a loop. `inner` is the number of variables in scope before the body;
-    /// those that the body declares are dropped afterwards.
+    /// Runs one iteration of a `range` loop. `variable_count` is the number of variables in scope
+    /// before the body. Variables that the body declares are dropped afterwards.
     fn exec_iteration(
         &mut self,
         range: &'t Range,

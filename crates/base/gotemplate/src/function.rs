@@ -60,8 +60,9 @@ impl<'a> Functions<'a> {
         Self::default()
     }
 
-    /// Adds a function. It is called with exactly as many arguments as there are `parameters`, each
-    /// of its type. Its errors are reported with their position in the template.
+    /// Adds a function. `closure` is always called with one argument for each of the `parameters`,
+    /// of the declared type. If it returns an error, the error is reported with the call's position
+    /// in the template.
     #[must_use]
     pub fn with(
         mut self,

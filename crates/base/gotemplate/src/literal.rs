@@ -142,7 +142,7 @@ pub(crate) fn parse_raw_string(text: &str) -> String {
 
 enum CharOrByte {
     Char(char),
-    /// From `\x` or an octal escape: one byte of a string, not a character.
+    /// A single byte from a `\x` or octal escape. It need not be a whole UTF-8 character.
     Byte(u8),
 }
 

@@ -175,7 +175,7 @@ impl<'s> Parser<'s> {
         }
     }
 
-    /// Runs `parse` one level deeper, or fails at the maximum depth.
+    /// Runs `parse` with the nesting depth increased by one. Fails if the maximum depth is reached.
     pub(crate) fn parse_nested<T>(
         &mut self,
         parse: impl FnOnce(&mut Self) -> ParseResult<T>,

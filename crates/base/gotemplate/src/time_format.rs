@@ -26,7 +26,8 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("Jan", |time| format!("{:.3}", time.month_name())),
     ("Monday", |time| time.weekday_name().to_owned()),
     ("Mon", |time| format!("{:.3}", time.weekday_name())),
-    // A zone without a name is written as its offset.
+    // Only UTC has a zone name here. Any other zone is written as its offset, as Go does for
+    // unnamed zones.
     ("MST", |time| format_utc_name_or_offset("UTC", time, 2, "")),
     ("002", |time| {
         format!("{:03}", time.civil_datetime().day_of_year())
@@ -50,7 +51,8 @@ const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("__2", |time| {
         format!("{:3}", time.civil_datetime().day_of_year())
     }),
-    // The underscore is literal text here: the year follows it.
+    // In `_2006`, the underscore is literal text before the year, and not the start of the day
+    // element `_2`.
     ("_2006", |time| format!("_{}", format_year(time))),
     ("_2", |time| format!("{:2}", time.civil_datetime().day())),
     ("3", |time| hour12(time).to_string()),
@@ -117,7 +119,7 @@ fn format_fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     if after.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    // Go supports nine digits and truncates longer layouts.
+    // As in Go, at most nine fractional digits are written, even if the layout asks for more.
     let all = format!("{:09}", time.civil_datetime().subsec_nanosecond());
     let mut decimals = &all[..(digits.len() - after.len()).min(9)];
     if digit == '9' {
@@ -149,7 +151,8 @@ fn am_or_pm(time: Time) -> &'static str {
     }
 }
 
-/// Formats the UTC offset: its sign, and the first `count` of its hours, minutes and seconds.
+/// Formats the UTC offset with its sign. `count` selects how many components follow: 1 for hours, 2
+/// to add minutes, and 3 to add seconds.
 fn format_utc_offset(time: Time, count: usize, separator: &str) -> String {
     let sign = if time.offset_seconds() < 0 { '-' } else { '+' };
     let seconds = time.offset_seconds().unsigned_abs();

@@ -182,8 +182,8 @@ fn as_time(value: &Value) -> Result<Time, &'static str> {
     }
 }
 
-/// Converts a duration. A literal reaches a method as a plain integer, so integers are accepted as
-/// nanoseconds.
+/// Converts a method's argument to a duration. A plain integer is accepted as nanoseconds, because
+/// that is how a numeric literal arrives.
 fn as_duration(value: &Value) -> Result<Duration, &'static str> {
     match value {
         Value::Duration(duration) => Ok(*duration),

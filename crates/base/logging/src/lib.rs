@@ -79,7 +79,7 @@ struct LineFormatter {
     json: bool,
 }
 
-/// Fields of one event, with the message separate.
+/// The fields of one log event. The message is stored apart from the other fields.
 #[derive(Default)]
 struct EventFields {
     message: String,

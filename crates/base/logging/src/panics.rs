@@ -12,7 +12,8 @@ use std::{
 use sys::{lock, process::process_stats::PANIC_COUNT};
 use tracing::error;
 
-/// Minimum time between two logged panics, since every request may cause the same panic.
+/// Minimum time between two logged panics. Without this limit, a panic that every request triggers
+/// would flood the log.
 const PANIC_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 static LAST_PANIC_LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);

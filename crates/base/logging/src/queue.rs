@@ -12,7 +12,7 @@ use std::{
 use sys::{lock, process::process_stats::DROPPED_LOG_LINES};
 use tracing::warn;
 
-/// Capacity of the queue: about 1,500 lines.
+/// Maximum total size of the queued log lines, in bytes. That is about 1,500 lines.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
 /// Maximum time to wait for queued lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ static HAS_WRITER_THREAD: LazyLock<bool> = LazyLock::new(|| {
 
 struct LogQueue {
     lines: Vec<Vec<u8>>,
-    /// Size of the queued lines, and of those that are being written.
+    /// Total size in bytes of the lines that are queued or currently being written.
     bytes: usize,
 }
 

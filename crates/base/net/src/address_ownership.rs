@@ -41,9 +41,9 @@ pub fn verify_ownership(ownership: Option<AddressOwnership>, socket: impl AsFd) 
     Err(io::Error::new(ErrorKind::ConnectionRefused, reason))
 }
 
-/// Binds a socket that will connect to `address` to the container's bridge. Otherwise a route added
-/// later, for example by a VPN, could send its packets to another machine. Linux before 5.7
-/// requires `CAP_NET_RAW` for this.
+/// Binds `socket`, which is about to connect to a container at `address`, to that container's
+/// bridge interface. Otherwise a route added later, for example by a VPN, could send the socket's
+/// packets to another machine. Linux before 5.7 requires `CAP_NET_RAW` for this.
 pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
     #[cfg(target_os = "linux")]
     if let Some(AddressOwnership::Known {
@@ -65,8 +65,8 @@ pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, ad
 
 /// Returns whether the container was known to own its address, and no longer does.
 pub fn has_lost_address(ownership: AddressOwnership) -> bool {
-    // If no socket can be opened, as when file descriptors run out, do not conclude that the
-    // container is gone.
+    // The check needs a socket. If none can be opened, as when file descriptors run out, assume
+    // that the container still has its address.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };

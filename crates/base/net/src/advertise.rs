@@ -1,4 +1,4 @@
-//! Selects the advertised address, at which other hosts reach this one. Pure.
+//! Selects the advertised address, at which other hosts reach this one. No I/O.
 //!
 //! The first of these that exists is used:
 //! 1. the configured address;
@@ -94,9 +94,9 @@ pub fn choose_address(
         })
 }
 
-/// Returns the interface addresses that are equally best suited for advertising. Without seeds,
-/// [`choose_address`] takes the first. That is a guess, since only the operator knows which network
-/// connects the hosts.
+/// Returns the interface addresses that rank best, and equally, as this host's advertised address.
+/// Without seeds, [`choose_address`] takes the first of them. That choice is a guess, since only
+/// the operator knows which network connects the hosts.
 pub fn best_advertise_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }

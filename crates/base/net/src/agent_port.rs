@@ -107,8 +107,9 @@ impl AgentPort {
         }
     }
 
-    /// Finds a free port to suggest instead of `address`. Skips the port directly above it, because
-    /// the default ports of xDS and the API are adjacent.
+    /// Finds a free port to suggest instead of the occupied `address`. The next higher port is
+    /// skipped: the default ports of xDS and the API are adjacent, so the agent may need that port
+    /// itself.
     fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
         let ports = (2..FREE_PORT_SEARCH_RANGE).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));

@@ -17,7 +17,8 @@ use std::{
 /// The API's loopback aliases are in 127.168.0.0/16.
 const ALIAS_NETWORK_OCTETS: [u8; 2] = [127, 168];
 
-/// The loopback alias through which data planes reach one agent's API.
+/// An additional loopback address for the agent's API. Proxies connect to this alias, so that the
+/// API can tell proxied clients from local processes.
 #[derive(Debug, Clone, Copy)]
 pub struct ApiAlias {
     /// The address on which the API listens.

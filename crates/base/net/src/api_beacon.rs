@@ -7,7 +7,7 @@
 
 use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
-/// Prefix of the socket's name.
+/// Prefix of the abstract socket's name. The API's address follows it.
 const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
 /// Maximum number of bytes to read from `/proc/net/unix`.
 const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;

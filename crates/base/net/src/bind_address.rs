@@ -21,8 +21,9 @@ use crate::interfaces::interfaces;
 /// Interval between checks that the host still has the bind address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Adds the services' bind address to this host if possible. Returns the address that the data
-/// plane named `plane` should listen on, plus a problem if that is a fallback instead of `wanted`.
+/// Adds the services' bind address `wanted` to this host if possible, and returns the address on
+/// which the data plane should listen. If that has to be a fallback address, also returns a
+/// problem, which names the data plane as `plane`.
 pub fn prepare_for_data_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match ensure_assigned(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
@@ -38,13 +39,13 @@ pub fn prepare_for_data_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Pr
     (wanted, None)
 }
 
-/// Adds `bind` to the loopback interface again whenever it disappears, as in a network restart, or
-/// reports that it is missing. Also reports `startup_problem`, from [`prepare_for_data_plane`]. Never
-/// returns.
+/// Watches the bind address `bind`, and adds it to the loopback interface again whenever it
+/// disappears, as in a network restart. If that is not possible, reports the address as missing.
+/// Also reports `startup_problem`, from [`prepare_for_data_plane`]. Never returns.
 ///
 /// The address is restored even if this agent did not add it, because an earlier agent may have. It
-/// is not restored if it was ever seen on an interface other than loopback, as it may have moved to
-/// another host.
+/// is not restored if it was ever seen on an interface other than loopback, because it may then
+/// have moved to another host.
 pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();
@@ -59,7 +60,8 @@ pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     }
 }
 
-/// One round of [`keep_assigned`]. Returns a problem if the address is still missing afterwards.
+/// Checks once that this host still has the address `bind`, and adds it again if `may_restore` is
+/// set. Returns a problem if the address is still missing afterwards.
 fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
     const ADDRESS_REMOVED_MESSAGE: &str = "it was removed, so services are unreachable";
     if host_has_address(bind) {
@@ -89,7 +91,8 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
 #[cfg(target_os = "linux")]
 fn record_added_address(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
-        // If the write fails, the address merely stays until the next boot.
+        // Ignore a failed write. Without the marker file, uninstalling merely leaves the address in
+        // place until the next boot.
         let _ = std::fs::write(
             std::path::Path::new(&directory).join(format!("added-{address}")),
             "",
@@ -110,8 +113,8 @@ pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
     advertised
 }
 
-/// Makes sure that `wanted` can be bound; `0.0.0.0`, `::` and loopback addresses always can.
-/// Returns whether it was added.
+/// Adds `wanted` to the loopback interface if this host does not have that address yet, and returns
+/// whether it was added. Wildcard and loopback addresses can always be bound, and are never added.
 ///
 /// # Errors
 /// The host lacks the address, and this process cannot add it.
@@ -142,7 +145,7 @@ pub fn missing_address_problem(wanted: IpAddr) -> Problem {
     .with_command(format!("sudo {}", command_to_add(wanted)))
 }
 
-/// Whether this host has the address, without adding it.
+/// Whether this host already has the address. Unlike [`ensure_assigned`], this never adds it.
 pub fn host_has_address(wanted: IpAddr) -> bool {
     is_always_assigned(wanted) || is_assigned(wanted)
 }

@@ -1,5 +1,5 @@
-//! Parses the X.509 (RFC 5280) fields that rustls does not expose, including version 1
-//! certificates, which rustls cannot read. Pure.
+//! Parses the X.509 (RFC 5280) fields that rustls does not expose. Also reads version 1
+//! certificates, which rustls cannot. No I/O.
 
 use rustls::{
     CertificateError,
@@ -34,8 +34,8 @@ use x509_cert::{
 pub(super) struct Certificate(x509_cert::Certificate);
 
 impl Certificate {
-    /// Parses a DER certificate; `None` if it is malformed. This parser is stricter than the one in
-    /// rustls.
+    /// Parses a DER certificate; `None` if it is malformed. This parser rejects some malformed
+    /// certificates that rustls accepts.
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
         x509_cert::Certificate::from_der(der).ok().map(Self)
     }
@@ -53,8 +53,8 @@ impl Certificate {
         self.0.tbs_certificate().subject()
     }
 
-    /// Whether this is a CA that may issue server certificates, by OpenSSL's rules, which accept
-    /// legacy forms.
+    /// Whether this is a CA certificate that may issue server certificates. Follows OpenSSL's
+    /// rules, which also accept legacy forms such as a self-signed version 1 certificate.
     pub(super) fn is_ca(&self) -> bool {
         let fields = self.0.tbs_certificate();
         let usage = fields.get_extension::<KeyUsage>();
@@ -178,7 +178,8 @@ impl Certificate {
     }
 }
 
-/// Whether `algorithm` equals `id`, which rustls encodes without the DER sequence header.
+/// Whether `algorithm` and `id` name the same algorithm. rustls encodes `id` without its DER
+/// sequence header, so that header is left out of the comparison.
 fn is_same_algorithm(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
     let der = algorithm.to_der();
     der.is_ok_and(|der| AnyRef::from_der(&der).is_ok_and(|parsed| parsed.value() == id.as_ref()))

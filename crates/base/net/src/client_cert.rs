@@ -51,7 +51,8 @@ fn require_matching_key(certified: &CertifiedKey) -> Result<(), ClientCertError>
     match public_key.zip(certified.key.public_key()) {
         Some((of_certificate, of_key)) if of_certificate == of_key => Ok(()),
         Some(_) => Err(ClientCertError::KeyMismatch),
-        // Fall back to rustls, which can parse some malformed certificates.
+        // A public key could not be extracted here. Let rustls compare the keys, since it can parse
+        // some malformed certificates.
         None => certified.keys_match().map_err(|error| match error {
             Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => ClientCertError::KeyMismatch,
             error => ClientCertError::Unusable(error),

@@ -1,7 +1,8 @@
-//! Dialer for health checks: resolves a name, connects over TCP and starts TLS, under one deadline.
+//! Opens outgoing connections, as for health checks: resolves a name, connects over TCP and starts
+//! TLS, all under one deadline.
 //!
-//! No pool and no retries: a check must open the same connection that clients of the service would
-//! have to open. The application protocol is left to `http_client` and the other checks.
+//! There is no connection pool and no retry, because a health check must connect just as the
+//! service's clients would. The application protocol is left to `http_client` and the other checks.
 
 use std::{
     fmt,
@@ -212,8 +213,8 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
             port.ok_or_else(|| format!("{rest:?} after its host is not a port"))?,
         )
     } else {
-        // Without brackets, the last group of an IPv6 address looks like a port. Treat it as one
-        // only if the part before it is a valid address too.
+        // Without brackets, the last group of an IPv6 address looks like a port. Treat that group
+        // as a port only if the text before it is a valid IPv6 address too.
         let is_address = |text: &str| text.parse::<Ipv6Addr>().is_ok();
         match authority.rsplit_once(':') {
             Some((host, _)) if is_address(authority) && !is_address(host) => (authority, ""),
@@ -239,8 +240,9 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
     Ok((host.to_owned(), port))
 }
 
-/// Connects to the first address that accepts. Gives up early if this host runs out of descriptors
-/// or memory, as an error from a later address would wrongly blame the peer.
+/// Tries the addresses in order, and returns the first connection that succeeds. Stops at once if
+/// this host runs out of file descriptors or memory. Otherwise an error from a later address could
+/// hide that local cause, and wrongly blame the peer.
 async fn connect_any<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     deadline: Deadline,

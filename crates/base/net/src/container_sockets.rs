@@ -21,7 +21,8 @@ use crate::{
 pub const HOST_PROC: &str = "/host/proc";
 /// Maximum number of lines to read from one socket table, such as `/proc/PID/net/tcp`.
 const SOCKET_TABLE_LINES_MAX: usize = 4096;
-/// Buffer size for a counters file. The largest has about 1,500 bytes.
+/// Size of the buffer for reading `sockstat`, `sockstat6` or `snmp` from `/proc/PID/net`. The
+/// largest of these files has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
 
 static PROC_ROOT: LazyLock<&str> =
@@ -38,7 +39,7 @@ pub struct ContainerProcess(pub u32);
 /// opens or closes a port, but rarely when connections come and go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SocketCounts {
-    /// TCP sockets other than established connections.
+    /// Number of TCP sockets, not counting established connections.
     tcp: i64,
     udp: i64,
 }
@@ -96,7 +97,7 @@ impl ContainerProcess {
     /// Reads the socket counters of the process's network namespace; `None` if it has exited.
     pub fn socket_counts(self) -> Option<SocketCounts> {
         let ipv4 = self.read_counters_file("sockstat")?;
-        // A kernel may lack IPv6.
+        // The file is missing if the kernel has no IPv6 support.
         let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
         Some(SocketCounts::parse(
             &ipv4,
@@ -124,8 +125,8 @@ impl ContainerProcess {
             addresses.sort_unstable();
             addresses.dedup();
         }
-        // Check this last: if the PID is still in the container, the tables above came from its
-        // namespace.
+        // Check the PID only after reading the tables. If it still belongs to the container now,
+        // the tables cannot have come from another process that reused the PID.
         is_in_container(&PROC_ROOT, self.0, id).then_some(sockets)
     }
 
@@ -133,7 +134,8 @@ impl ContainerProcess {
         File::open(format!("{}/{}/net/{name}", *PROC_ROOT, self.0))
     }
 
-    /// Reads a counters file, which the kernel returns in a single read.
+    /// Reads the statistics file `/proc/PID/net/NAME`, such as `sockstat`. The kernel returns the
+    /// whole file in a single read.
     fn read_counters_file(self, name: &str) -> Option<String> {
         let mut buffer = [0; COUNTERS_BYTES_MAX];
         let length = self.open(name).ok()?.read(&mut buffer).ok()?;
@@ -153,7 +155,8 @@ impl ContainerProcess {
             {
                 addresses.push(socket.local);
             } else if state == STATE_LISTEN {
-                // The kernel lists all listeners before any connection.
+                // No listening socket can follow, because the kernel lists all listeners before any
+                // connection.
                 break;
             }
         }
@@ -173,12 +176,14 @@ impl SocketCounts {
     }
 }
 
-/// Returns the socket count from the line that starts with `title`, such as `TCP: inuse 3`.
+/// Returns the socket count from the line of `counters` that starts with `line_prefix`, such as
+/// `TCP: inuse 3`.
 fn sockets_in_use(counters: &str, line_prefix: &str) -> i64 {
     counter_value(counters, line_prefix, 2)
 }
 
-/// Returns the number in `column` of the last line that starts with `title`; 0 if there is none.
+/// Returns the number in `column` of the last line that starts with `line_prefix`; 0 if there is
+/// none.
 fn counter_value(counters: &str, line_prefix: &str, column: usize) -> i64 {
     let line = counters.lines().rfind(|line| line.starts_with(line_prefix));
     line.and_then(|line| line.split(' ').nth(column)?.parse().ok())

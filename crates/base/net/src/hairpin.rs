@@ -1,6 +1,6 @@
-//! Tests how a host behind NAT can reach its own ports. It may reach them directly at its
-//! interface, or through the router at its public address, which is called hairpinning (RFC 4787,
-//! section 6). The probes are invisible to server applications.
+//! Tests how a host behind NAT can reach its own ports: directly at its interface address, or at
+//! its public address through the router. The second way is called hairpinning (RFC 4787, section
+//! 6). Server applications do not see the test connections.
 
 use std::{
     io,
@@ -38,8 +38,8 @@ pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
     ))
 }
 
-/// Returns whether `container` is reached through a container bridge of this host. False for an
-/// agent that is itself attached to that bridge.
+/// Returns whether this host reaches the address `container` through one of its own container
+/// bridges. Returns `false` if the agent itself runs in a container on that bridge.
 pub fn is_on_own_bridge(container: IpAddr) -> bool {
     let all = interfaces();
     let mut bridges = all

@@ -23,7 +23,7 @@ pub async fn probe(address: SocketAddr) -> io::Result<()> {
     probe_in_namespace(address, None).await
 }
 
-/// Like [`probe()`], but connects from inside the network namespace `entrance`, if given.
+/// Like [`probe()`], but connects from inside the network `namespace`, if one is given.
 ///
 /// # Errors
 /// If [`tcp_socket`] or `connect` fails.
@@ -34,7 +34,8 @@ pub async fn probe_in_namespace(
     connect(address, namespace).await.map(drop)
 }
 
-/// Opens a half-open connection, which the server application never sees if it is dropped at once.
+/// Connects to `address`, but delays the final ACK of the TCP handshake. If the returned stream is
+/// dropped at once, the server application never sees the connection.
 pub(crate) async fn connect(
     address: SocketAddr,
     namespace: Option<NetworkNamespace>,
@@ -42,8 +43,9 @@ pub(crate) async fn connect(
     let (socket, address) = tcp_socket(address, namespace)?;
     #[cfg(target_os = "linux")]
     {
-        // Delay the final ACK, which Linux then holds back for up to 200 ms (`TCP_DELACK_MAX`). If
-        // a Linux-compatible system lacks the option, the server just sees the connection.
+        // Turn off quick ACKs, so that Linux holds back the handshake's final ACK for up to 200 ms
+        // (`TCP_DELACK_MAX`). Ignore a failure: on a system without this option, the only harm is
+        // that the server sees the connection.
         let _ = rustix::net::sockopt::set_tcp_quickack(&socket, false);
         // A linger time of zero makes closing the socket send a reset.
         socket.set_zero_linger()?;

@@ -156,7 +156,8 @@ pub fn client_config(
 }
 
 /// Returns the TLS configuration of a server that accepts these ALPN `protocols`, the preferred one
-/// first. `hints` are sent in its request for the client's key.
+/// first. The server sends `hints` as the certificate authority names when it requests the client's
+/// key.
 ///
 /// # Errors
 /// If the TLS library rejects a setting.

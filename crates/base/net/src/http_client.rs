@@ -42,7 +42,7 @@ use super::{
 
 /// Maximum number of redirects that a request follows.
 pub const REDIRECTS_MAX: usize = 10;
-/// Maximum number of body bytes to read; after that the connection is closed.
+/// Maximum number of bytes of a response body that are read. The connection is closed after that.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of bytes from the start of a response body that are kept for use in messages.
 pub const BODY_PREVIEW_BYTES_MAX: usize = 1024;
@@ -96,7 +96,8 @@ struct RequestParts {
     /// The JSON request body. If it is set, the request is a POST.
     json: Option<Bytes>,
     cookie: String,
-    /// Whether to send a POST even without a JSON body, as API commands do.
+    /// Whether to send a POST even without a JSON body. Requests that trigger an action in the
+    /// agent's API need this.
     force_post: bool,
     headers: HeaderMap,
 }
@@ -143,8 +144,9 @@ pub enum HttpError {
         /// Target of the last redirect.
         last: String,
     },
-    /// A request with custom headers failed after a redirect. The message omits the cause, because
-    /// the redirect URL may echo those headers.
+    /// A request with custom headers failed after a redirect. The message omits the cause, which
+    /// would quote the redirect's URL. A server may have copied secrets from the headers into that
+    /// URL.
     #[error(
         "{url} redirects to a URL that cannot be requested; it may repeat header fields, so it is not shown"
     )]
@@ -307,12 +309,12 @@ impl HttpClient {
     }
 
     /// Requests `url` with these headers, and returns once the response headers have arrived. The
-    /// request is a POST if `json` is given or `command` is true, and a GET otherwise. Redirects
+    /// request is a POST if `json` is given or `force_post` is true, and a GET otherwise. Redirects
     /// are not followed, because the headers are meant for this server alone.
     ///
     /// # Errors
-    /// If there is no HTTP response, or the response is a redirect. An error status is not an
-    /// error.
+    /// If there is no HTTP response, or the response is a redirect. An error status is returned as
+    /// a normal response.
     pub async fn open_without_redirects(
         &self,
         url: &str,
@@ -353,7 +355,7 @@ impl HttpClient {
         })
     }
 
-    /// Sends the request, again for each redirect, until the response is not a redirect.
+    /// Sends the request and follows redirects. Returns the first response that is not a redirect.
     async fn follow_redirects(
         &self,
         url: &str,
@@ -402,8 +404,8 @@ impl HttpClient {
         })
     }
 
-    /// Sends a single request. The future is boxed, since each crate that awaits an `async fn`
-    /// compiles its own copy.
+    /// Opens a connection and sends one request, without following redirects. The future is boxed,
+    /// because otherwise each calling crate would compile its own copy of this code.
     fn exchange<'a>(
         &'a self,
         target: &'a HttpUrl,
@@ -449,8 +451,9 @@ async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    // Record whether the first received bytes look like HTTP. If the server sends data before the
-    // request, hyper's error does not distinguish another protocol from a broken connection.
+    // Record whether the first received bytes look like HTTP, to tell a server that speaks another
+    // protocol from a broken connection. Hyper reports the same error for both if the server sends
+    // data before the request.
     let is_http = Arc::new(OnceLock::new());
     let is_http_writer = is_http.clone();
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {
@@ -533,7 +536,8 @@ fn build_request(
     Ok(request)
 }
 
-/// Target of a redirect. A redirect without a location is an ordinary response.
+/// Returns the `Location` header of a redirect response. Returns `None` for other statuses, and for
+/// a redirect without that header, which is then treated as an ordinary response.
 fn redirect_location(head: &Parts) -> Option<String> {
     let moved = matches!(
         head.status,

@@ -21,7 +21,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// Any byte stream. Boxing it lets all stream types share one compiled copy of the protocol code.
+/// Any async byte stream. Connections use it as a boxed trait object, so that hyper's code is
+/// compiled only once for all stream types.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -76,8 +77,9 @@ impl HttpConnection {
         Self::handshake(settings, Box::new(stream)).await
     }
 
-    /// Sets up the connection and spawns its I/O task. The stream and the future are boxed, or
-    /// hyper's client would be compiled for each stream type in each calling crate.
+    /// Sets up the connection and spawns its I/O task. The stream and the future are boxed, because
+    /// otherwise hyper's client would be compiled again for each stream type and each calling
+    /// crate.
     fn handshake(
         settings: &http1::Builder,
         stream: Box<dyn Stream>,
@@ -134,8 +136,8 @@ impl Body {
     /// Reads the rest of the body into memory.
     ///
     /// # Errors
-    /// When the connection breaks, the body is larger than `bytes_max`, or no piece arrives for as
-    /// long as `silence_max`.
+    /// If the connection breaks, the body is larger than `bytes_max`, or no data arrives within
+    /// `idle_timeout`.
     pub async fn read_to_end(
         mut self,
         bytes_max: usize,

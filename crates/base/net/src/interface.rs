@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-/// Index of the loopback interface, the first one of every network namespace.
+/// Index of the loopback interface, which is the first interface in every network namespace.
 pub const LOOPBACK_INDEX: u32 = 1;
 
 /// A network interface.

@@ -64,11 +64,11 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
 }
 
 /// Returns whether `interface` leads only to containers on this host. `all` lists the host's
-/// interfaces, and `host` is its address in the cluster.
+/// interfaces, and `host` is the host's address in the cluster.
 ///
 /// Container runtimes attach containers with veth pairs, either on a bridge or with a route to each
-/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too. They
-/// can be told apart because they have the host's address or a subnet.
+/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too. An
+/// uplink is recognised by having the address `host`, or an address with a subnet.
 pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {
     let is_pair = |interface: &Interface| VETH_KINDS.contains(&interface.kind.as_str());
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
@@ -107,7 +107,8 @@ pub fn interfaces() -> Vec<Interface> {
 }
 
 fn default_route_interface() -> Vec<Interface> {
-    // Any external address selects the default route; this one is reserved for documentation.
+    // Look up the route to an arbitrary external address, which selects the default route.
+    // 192.0.2.1 is reserved for documentation.
     let address = source_address_for(Ipv4Addr::new(192, 0, 2, 1).into());
     let interface = Interface {
         is_up: true,

@@ -1,4 +1,4 @@
-//! Line splitter for a byte stream, with a limit for the length of a line. Pure.
+//! Splits a byte stream into lines of limited length. No I/O.
 
 use bytes::{Buf, BytesMut};
 

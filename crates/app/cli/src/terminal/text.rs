@@ -52,7 +52,8 @@ pub(crate) fn printable_json(document: &str) -> String {
     escaped
 }
 
-/// Lists the first few names, made printable, and the number of the others.
+/// Lists the first few names, escaped for the terminal, followed by the number of names that were
+/// left out.
 pub(crate) fn abbreviated_list(names: &[String]) -> String {
     sys::text::format_list_up_to(names.iter().map(|name| printable(name)), LISTED_NAMES_MAX)
 }

@@ -63,8 +63,8 @@ impl Viewport {
     }
 }
 
-/// Returns the number of rows that fit into `room` lines. It is at least one, so that the user can
-/// scroll past a row that is taller than the screen.
+/// Returns the number of rows that fit into `lines_available` lines. The result is at least one, so
+/// that the user can scroll past a row that is taller than the screen.
 fn rows_that_fit<'a>(
     rows: impl Iterator<Item = &'a Vec<String>>,
     mut lines_available: usize,
@@ -80,8 +80,8 @@ fn rows_that_fit<'a>(
     count.max(1)
 }
 
-/// Truncates a header that would leave no space for the rows. Its last line stays: it has the
-/// column headings.
+/// Truncates the header if it would leave no space for the rows. The header's last line is always
+/// kept, because it has the column headings.
 fn truncate_header(mut head: Vec<String>, height: usize) -> Vec<String> {
     if head.len() > height.max(3) {
         let cut = height.max(3) - 2..head.len() - 1;

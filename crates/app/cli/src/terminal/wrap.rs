@@ -9,11 +9,11 @@ pub(crate) const COMMAND_MARKER: char = '\u{1}';
 /// Line ending that makes a shell continue the command on the next line.
 const SHELL_CONTINUATION: &str = " \\";
 
-/// Breaks an item into lines of at most `width` columns; only a single word may be wider. Without a
-/// limit, the item stays as it is.
+/// Wraps `item` into lines of at most `width` columns. A line is wider only if it holds a single
+/// long word. If `width` is `usize::MAX`, the text is returned unchanged.
 ///
-/// Each further paragraph of the item starts a line at the hanging indent. Text between backticks
-/// stays on one line if it fits, and is otherwise broken like a shell command (see
+/// Each paragraph after the first starts a new line at the hanging indent. Text between backticks
+/// stays on one line if it fits. Otherwise it is broken like a shell command (see
 /// [`COMMAND_MARKER`]): between shell words, with a backslash.
 pub(crate) fn wrap_to_width(item: &str, width: usize) -> String {
     if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {

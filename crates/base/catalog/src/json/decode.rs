@@ -168,8 +168,8 @@ fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
     Ok(service)
 }
 
-/// Reads the weight. An invalid one becomes `None`, which is better than rejecting the whole
-/// record.
+/// Reads the `Weight` field. An invalid weight becomes `None`, so that the rest of the record is
+/// still accepted.
 fn weight_field(map: &Map<String, Value>) -> Option<u8> {
     let number = find_field(map, "Weight")?.as_u64()?;
     u8::try_from(number).ok().filter(|weight| *weight > 0)

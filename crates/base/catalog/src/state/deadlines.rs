@@ -1,8 +1,9 @@
-//! Deadlines of records and of hosts that are down. Usually there are none: live records of a
-//! member under [`ExpiryPolicy::Membership`](crate::ExpiryPolicy::Membership) do not expire.
+//! The times at which records, and hosts that are down, expire. Usually there are no deadlines,
+//! because the live records of a member under
+//! [`ExpiryPolicy::Membership`](crate::ExpiryPolicy::Membership) do not expire.
 //!
-//! This is the only part of a state that depends on the time of receipt. Its collections are
-//! persistent, so that a state can be cloned at no cost.
+//! The deadlines are the only part of the catalog state that depends on when records were received.
+//! They are kept in persistent collections, so that cloning the state stays cheap.
 
 use std::{sync::Arc, time::Instant};
 

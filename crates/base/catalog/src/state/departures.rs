@@ -19,8 +19,8 @@ impl CatalogState {
             if !host.supersedes(known) {
                 return;
             }
-            // Keep the known instances if the new entry has none: a peer omits them when its
-            // response would be too long.
+            // If the new entry lists no instances, keep those already known. A peer leaves the
+            // instances out when its response would be too long.
             if host.instances.is_empty() {
                 host.instances.clone_from(&known.instances);
             }

@@ -29,8 +29,8 @@ pub(super) struct HostUpdate<'a> {
 }
 
 impl HostUpdate<'_> {
-    /// Stores a record in place of the current one. Passing the stored record again recomputes its
-    /// deadline and how snapshots show it.
+    /// Stores `record`, replacing any previous record of the same instance. Callers may also pass
+    /// the record that is already stored, to recompute its deadline and how snapshots show it.
     pub(super) fn put(
         &mut self,
         record: Arc<Service>,
@@ -106,8 +106,8 @@ impl HostUpdate<'_> {
         self.host.last_updated = timestamps.max().unwrap_or(Timestamp::EPOCH);
     }
 
-    /// Updates the host's instance and port counts, both digests and the index of claims for one
-    /// record.
+    /// Updates everything that is derived from one changed record: the host's instance and port
+    /// counts, the host's digest, the cluster-wide digest, and the index of ServicePort claims.
     fn update_counts_and_indexes(
         &mut self,
         record: &Service,

@@ -10,8 +10,9 @@ use crate::{
 };
 
 impl CatalogState {
-    /// Brings all hosts within their limits, and restores hidden ports that fit again. The writer
-    /// calls it before it publishes a snapshot. Visits only hosts that have reached a limit.
+    /// Brings every host within its limits on instances and ports, and shows hidden ports again if
+    /// they now fit. The task that owns the state calls this before it publishes a snapshot. Only
+    /// hosts that have reached a limit are visited.
     pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.hosts_at_limit) {
@@ -19,8 +20,9 @@ impl CatalogState {
                 continue;
             };
             let membership = self.host_membership(&name);
-            // Hosts that are down are skipped below, so the same ports stay hidden when they
-            // return. This host's own records are never dropped.
+            // A host that is down is skipped below, so that the same ports are still hidden when it
+            // returns. Surplus instances are dropped only from other hosts, never from the local
+            // one.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
             if membership == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
@@ -63,7 +65,8 @@ impl HostRecords {
         cut.is_some_and(|cut| port_limit_rank(record) >= port_limit_rank(cut))
     }
 
-    /// Whether the host is at its instance limit and this record would be the first to be dropped.
+    /// Whether the host is at its instance limit, and `record` has a higher ID than all its live
+    /// records. The highest IDs are dropped first, so storing `record` would be pointless.
     pub(super) fn lacks_capacity_for(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
         self.load.is_full()

@@ -56,8 +56,9 @@ impl CatalogState {
         }
     }
 
-    /// Removes an instance from its silent host's list if `record` changes it. A peer may still be
-    /// able to reach that host, and relay a failed health check.
+    /// If `record` changes an instance of a host that was just declared dead, removes the instance
+    /// from that host's last known instances. Such records can still arrive: a peer that can reach
+    /// the host may relay a failed health check.
     pub(super) fn remove_changed_silent_instance(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;

@@ -134,9 +134,10 @@ impl Container {
         self.command.as_deref()?.split(' ').nth(1)
     }
 
-    /// Whether this is the infra container that only holds a Podman pod's network. Podman 5 lists
-    /// no image for it, and older versions a pause image. If the pod has a ServicePort label, the
-    /// container represents the pod's service and does not count as infra.
+    /// Whether this is a Podman pod's infra container, which only holds the pod's network. Podman 5
+    /// lists no image for an infra container, and older versions list a `pause` image. If the
+    /// container has a `ServicePort_` label, it represents the pod's service, and this returns
+    /// `false`.
     fn is_pod_infra_container(&self) -> bool {
         let has_pause = self.image().is_empty() || self.image().contains("pause:");
         has_pause && self.command.as_deref() == Some("") && !self.has_service_port_labels()
@@ -223,8 +224,8 @@ impl Container {
         self.ports.as_deref().unwrap_or_default()
     }
 
-    /// The container's name with its leading slash, which the regex for service names expects;
-    /// empty if the container has no name.
+    /// Returns the container's name with its leading slash, or an empty string if it has no name.
+    /// The slash is kept because the user's regex for service names is matched against it.
     pub fn full_name(&self) -> &str {
         let mut names = self.names.iter().flatten();
         names.next().map_or("", String::as_str)
@@ -299,8 +300,8 @@ impl Container {
         }
     }
 
-    /// Returns a copy whose wildcard bindings cover both IP families. For daemons that list such a
-    /// port as `0.0.0.0` only, but serve both families on it.
+    /// Returns a copy whose wildcard port bindings cover both IPv4 and IPv6. This is needed for
+    /// daemons that list such a port only as `0.0.0.0`, although they serve both families on it.
     pub fn with_dual_stack_bindings(&self) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
@@ -319,9 +320,9 @@ impl Container {
         mode.strip_prefix("container:")
     }
 
-    /// Returns a copy of a container that shares the network namespace of `owner`. The copy gets
-    /// the owner's networks, and the owner's ports for which this container has a `ServicePort_`
-    /// label. The remaining ports belong to other containers.
+    /// Returns a copy of this container as it appears when it shares the network namespace of
+    /// `owner`. The copy gets the owner's networks, and those of the owner's ports for which this
+    /// container has a `ServicePort_` label. The owner's other ports belong to other containers.
     pub fn in_network_of(&self, owner: &Self) -> Self {
         let is_named =
             |port: &&PublishedPort| self.service_port_label(port.container_port()).is_some();
@@ -480,8 +481,8 @@ impl NetworkAttachment {
 
 impl PublishedPort {
     /// Builds the entry for a container port such as `80/tcp` while the container is not running.
-    /// If Docker would choose the host port at random, the container port's number serves as a
-    /// placeholder.
+    /// If no host port is configured, Docker will choose one at random. The entry then uses the
+    /// container port's number as a placeholder for the host port.
     pub(super) fn for_stopped_container(
         private: &str,
         ip: Option<String>,
@@ -540,7 +541,8 @@ pub struct UndecodableContainer {
     pub reason: String,
 }
 
-/// Parses a listing. Leaves out infra containers of Podman.
+/// Parses the response of `GET /containers/json`. Leaves out Podman's infra containers, which only
+/// hold a pod's network.
 ///
 /// # Errors
 /// Fails if the input is not a JSON array.

@@ -138,8 +138,8 @@ impl ContainerInspect {
         self.config.exposed_ports.keys().map(String::as_str)
     }
 
-    /// Returns the published container ports, each with its host port or range, which is empty if
-    /// Docker chooses it.
+    /// Returns each published container port with its host port or port range. The host port is
+    /// empty if Docker chooses it.
     pub fn published_ports(&self) -> impl Iterator<Item = (&str, &str)> {
         let bindings = self.host_config.bindings();
         bindings.map(|(port, binding)| (port, binding.host_port.as_deref().unwrap_or_default()))

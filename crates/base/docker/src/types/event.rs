@@ -25,7 +25,7 @@ pub struct EngineEvent {
 /// `Unreadable`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventAction {
-    /// A container was created, which may publish ports when it starts.
+    /// A container was created. It may publish ports once it starts.
     Created {
         /// The container's full ID.
         id: String,
@@ -128,7 +128,7 @@ fn event_action(event: RawEvent) -> EventAction {
     let action = event.action.or(event.status).unwrap_or_default();
     let actor = event.actor.unwrap_or_default();
     let id = actor.id.clone().or(event.id).unwrap_or_default();
-    // Podman has the name of a volume only in the attributes.
+    // Docker reports a volume's name as the actor's ID, but Podman only in the `name` attribute.
     let is_placement_volume = actor
         .attribute("name")
         .unwrap_or(&id)

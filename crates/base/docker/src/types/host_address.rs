@@ -43,7 +43,7 @@ impl HostAddress {
     }
 }
 
-/// The text of an address without the brackets that some daemons put around IPv6.
+/// Removes the brackets that some Docker daemons put around an IPv6 address.
 pub fn without_brackets(listed: &str) -> &str {
     let inner = listed
         .strip_prefix('[')

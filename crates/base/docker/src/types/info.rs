@@ -20,7 +20,8 @@ pub struct DaemonInfo {
     pub(crate) is_podman: bool,
 }
 
-/// How a daemon differs from standard, rootful Docker.
+/// The ways in which a daemon may differ from standard Docker running as root, such as being
+/// Podman.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EngineKind {
     pub is_podman: bool,

@@ -31,8 +31,8 @@ pub struct ContainerDetails {
     pub image: Option<String>,
     /// The ports that the container publishes on fixed host ports, even while it is not running.
     pub port_bindings: Vec<PortBinding>,
-    /// All ports that the container has when it runs. For a port that is published on a random host
-    /// port, the container port's number serves as a placeholder.
+    /// All ports that the container has when it runs. If Docker chooses a host port at random, the
+    /// container port's number is used as a placeholder for that host port.
     pub ports: Vec<PublishedPort>,
     /// End of the last run by the Docker daemon's clock, in nanoseconds since the epoch.
     pub ended_at: Option<i64>,

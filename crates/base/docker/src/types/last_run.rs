@@ -8,8 +8,9 @@ use super::event::{EngineEvent, EventAction};
 /// A container that exits sooner than this after its start is assumed to have done no work.
 const PRODUCTIVE_RUN_DURATION_MIN: Duration = Duration::from_secs(1);
 
-/// A container's last completed run. A field is `None` if its event was not seen: Docker only keeps
-/// the last 256 events, and each health check produces three.
+/// How a container's last completed run ended, reconstructed from Docker events. A field is `None`
+/// if its event was not seen. That is common: Docker keeps only its last 256 events, and each
+/// health check produces three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastRun {
     pub exit_code: Option<i64>,

@@ -57,8 +57,8 @@ pub fn is_anonymous_volume(name: &str) -> bool {
     name.len() == VOLUME_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether an anonymous volume at this container path is scratch space. This does not apply to
-/// named volumes, which the user wants to keep.
+/// Whether an anonymous volume mounted at this container path holds only temporary files. Do not
+/// use this for named volumes: a name shows that the user wants to keep the contents.
 pub fn is_scratch_path(path: &str) -> bool {
     // Do not match subdirectories, which may hold real data: Kafka keeps its messages in
     // `/tmp/kafka-logs`.

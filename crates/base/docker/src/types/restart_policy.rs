@@ -21,8 +21,8 @@ impl RestartPolicy {
         }
     }
 
-    /// Returns the closest policy with which a stopped container stays down when the daemon
-    /// restarts, or `None` if this policy already ensures that.
+    /// Returns the most similar restart policy under which a stopped container stays stopped when
+    /// the Docker daemon restarts. Returns `None` if this policy already behaves that way.
     pub fn without_restart_on_boot(&self) -> Option<Self> {
         match self.name.as_str() {
             "always" => Some(Self::parse("unless-stopped")),

@@ -30,8 +30,9 @@ pub(super) enum SocketFilter {
     Outgoing(SocketAddr),
     /// Sockets that a process on this host accepted at the address.
     Accepted(SocketAddr),
-    /// Incoming connections of the container that runs this PID. They are matched on every
-    /// listening port, because the catalog does not record the container's internal port.
+    /// Selects the incoming connections of the container in which this PID runs. Connections to all
+    /// of its listening ports match, because the catalog does not record which internal port is
+    /// meant.
     Container(u32),
 }
 
@@ -87,7 +88,8 @@ fn scan_processes() -> ProcessScan {
             let first = scan.containers.entry(id).or_insert(process);
             *first = older_process(*first, process);
         }
-        // Check processes in other namespaces too: systemd may have passed them a host socket.
+        // Also check processes in other network namespaces: systemd may have passed them a socket
+        // that listens in the host's namespace.
         if !PORT_RESERVING_PROCESSES.contains(&&*process_name(process)) {
             let owned = socket_inodes(process).filter_map(|inode| listening.remove(&inode));
             scan.listeners.extend(owned);
@@ -96,8 +98,9 @@ fn scan_processes() -> ProcessScan {
     scan
 }
 
-/// Returns the PID of the process that started first, because a container's first process outlives
-/// the others. That need not be the lower PID, since PIDs wrap around.
+/// Returns whichever of two PIDs started first. That need not be the lower one, since PIDs wrap
+/// around. Callers prefer the older process because a container's first process outlives the
+/// others.
 fn older_process(one: u32, other: u32) -> u32 {
     /// Index of `starttime` in `/proc/PID/stat`, counted from the field after the program's name.
     const START_TIME_FIELD_INDEX: usize = 19;

@@ -154,7 +154,8 @@ impl fmt::Debug for HttpUrl {
 /// path, the host and port stay visible.
 pub fn without_credentials(url: &str) -> String {
     let scheme = url.find("://").map_or("", |end| &url[..end + "://".len()]);
-    // A colon or an `@` before the scheme may belong to credentials, too.
+    // If the text before `://` contains a colon or an `@`, it may hold credentials, so do not show
+    // it as the scheme.
     let is_scheme = !scheme.trim_end_matches("://").contains([':', '@']);
     let scheme = if is_scheme { scheme } else { "" };
     let rest = &url[scheme.len()..];

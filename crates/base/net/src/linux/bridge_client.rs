@@ -31,7 +31,8 @@ const IFLA_NET_NS_PID: u16 = 19;
 const IFLA_INFO_DATA: u16 = 2;
 const VETH_INFO_PEER: u16 = 1;
 const VETH_LINK_KIND: &str = "veth";
-/// The main routing table, and the origin code of a static route.
+/// Values for a new route: the ID of the main routing table, and the code that marks a route as
+/// static.
 const RT_TABLE_MAIN: u8 = 254;
 const RTPROT_STATIC: u8 = 4;
 

@@ -24,8 +24,8 @@ const NDA_MASTER: u16 = 9;
 /// Address family that selects the bridges' forwarding databases.
 const AF_BRIDGE: u8 = 7;
 
-/// Returns the port by which packets for `ip` leave their bridge. The kernel knows it once this
-/// host has tried to connect to that address. Needs no privilege.
+/// Returns the bridge port (an interface attached to a bridge) behind which `ip` is found. The
+/// kernel learns the port once this host has tried to connect to `ip`. Needs no privilege.
 pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
     let (family, _) = family_and_prefix_length(ip);
     let (bridge, link_address) = find_neighbour(family, |interface, neighbour| {

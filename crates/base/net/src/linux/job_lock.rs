@@ -1,10 +1,10 @@
-//! Protocol between the agent and a lock container, which holds the lock that keeps a Compose job
-//! (such as a migration) from running on two hosts at once. Each connection carries one request and
-//! one reply.
+//! Protocol between the agent and a lock container. A lock container holds the lock that keeps a
+//! Compose job, such as a migration, from running on two hosts at once. Each connection carries one
+//! request and one reply.
 //!
-//! The Unix socket has the same directory and type as the one for [stand-ins](super::stand_in), the
-//! placeholder containers that carry a service's name. The lock container's image outlives upgrades
-//! of the agent, so every later agent has to accept these messages.
+//! The protocol uses a Unix socket of the same type, and in the same directory, as the socket for
+//! [stand-ins](super::stand_in). A lock container's image is not replaced when the agent is
+//! upgraded, so every later agent version has to accept these messages.
 //!
 //! A stand-in that has received its stop signal uses the same protocol to ask whether it may exit.
 
@@ -36,8 +36,8 @@ pub struct LockRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentQuery {
     Lock(LockRequest),
-    /// A stand-in asks whether it may exit. A 0.5.0 agent closes the connection instead of
-    /// replying.
+    /// A stand-in asks whether it may exit. Agents of version 0.5.0 do not know this query, and
+    /// close the connection instead of replying.
     MayExit {
         service: String,
         /// Time since the stand-in received its stop signal. Only agents of version 0.6.0 read this
@@ -49,9 +49,10 @@ pub enum AgentQuery {
 /// Reply of the agent, with a text for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentReply {
-    /// The job may start, or the stand-in may exit.
+    /// The request is granted: the job may start, or the stand-in may exit.
     Granted(String),
-    /// Another host holds the lock, or a client still needs the stand-in.
+    /// The request is denied: another host holds the job's lock, or a client still needs the
+    /// stand-in.
     Held(String),
     /// The agent cannot tell whether another host holds the lock.
     Failed(String),
@@ -86,8 +87,8 @@ impl AgentQuery {
         receive(&mut agent, AgentReply::parse).await
     }
 
-    /// Reads the request of a new connection, and rejects it unless the peer is root or the agent's
-    /// user.
+    /// Reads the query from a newly accepted connection. Rejects the query unless the peer runs as
+    /// root or as the agent's user.
     pub async fn receive(container: &mut UnixStream) -> io::Result<Self> {
         let request = receive(container, Self::parse).await?;
         let user = container.peer_cred()?.uid();

@@ -1,7 +1,7 @@
 //! Messages of netlink(7), the kernel's protocol for interfaces, sockets and nf_tables.
 //!
-//! The kernel processes a request before the call that sends it returns. All responses are then
-//! available, so nothing here waits. Numbers in message headers are in host byte order.
+//! Nothing here waits for the kernel: it processes a request during the `send` call, so all
+//! responses are ready when that call returns. Numbers in message headers are in host byte order.
 
 pub mod attributes;
 
@@ -93,7 +93,8 @@ pub fn exchange_on_socket(
     }
 }
 
-/// Appends a request of this kind. `fill` writes its content.
+/// Appends a netlink message with this type, flags and sequence number to `bytes`. `fill` writes
+/// the message's payload.
 pub fn write_message(
     bytes: &mut Vec<u8>,
     (kind, flags): (u16, u16),

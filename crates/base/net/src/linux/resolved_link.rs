@@ -1,12 +1,12 @@
-//! Registration of a DNS zone with systemd-resolved.
+//! Registers a DNS zone with systemd-resolved.
 //!
 //! systemd-resolved treats all global name servers as equivalent, and accepts "no such name" from
 //! any of them. A name server can be limited to one zone only if it belongs to an interface other
 //! than loopback. This module therefore creates a dummy interface for the zone.
 //!
-//! The interface's DNS settings go into the file that resolved reads when it first sees an
-//! interface, as with Debian's ifupdown. Unlike a D-Bus call, this also works if resolved starts
-//! later.
+//! The interface's DNS settings are written to the file that systemd-resolved reads when it first
+//! sees an interface. Debian's ifupdown does the same. Unlike a D-Bus call, this also works if
+//! systemd-resolved starts later.
 
 use std::{
     fs, io,
@@ -18,8 +18,9 @@ use std::{
 use super::rtnetlink;
 
 const INTERFACE_NAME: &str = "sidecar-dns";
-/// Fixed interface index. The settings file is named after it, and must exist before the interface
-/// does. The kernel assigns indexes from 1 up, so this one is free.
+/// Index of the dummy interface. It is fixed because the settings file is named after the index,
+/// and must exist before the interface does. The kernel assigns indexes from 1 up, so such a high
+/// one is free.
 const INTERFACE_INDEX: u32 = 168_168_168;
 const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
 
@@ -27,11 +28,11 @@ fn link_settings_directory() -> PathBuf {
     Path::new(RUNTIME_DIRECTORY).join("netif")
 }
 
-/// Makes resolved send queries for `zone`, and no others, to `server` on this host. Does nothing
-/// without systemd.
+/// Makes systemd-resolved send queries for `zone`, and no others, to `server` on this host. Does
+/// nothing on a host without systemd.
 ///
 /// # Errors
-/// If the file or the interface cannot be created, as without root.
+/// If the settings file or the interface cannot be created, for example without root.
 pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     if !Path::new("/lib/systemd/systemd").exists() {
         return Ok(());
@@ -48,7 +49,8 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
         unregister();
         fs::create_dir_all(link_settings_directory())?;
-        // resolved must own the directory, as it stores the settings of other interfaces there.
+        // systemd-resolved must own the directory, because it stores the settings of other
+        // interfaces there.
         let owner = fs::metadata(RUNTIME_DIRECTORY)?;
         chown(
             link_settings_directory(),

@@ -16,7 +16,8 @@ use super::netlink::{
 };
 use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 
-/// An interface index that is not in use, as the kernel assigns them from 1 up.
+/// An interface index that no interface has. The kernel assigns indexes from 1 up, and never gets
+/// this high in practice.
 const UNUSED_INTERFACE_INDEX: u32 = i32::MAX as u32;
 /// Message types that create, delete and list interfaces.
 pub(super) const RTM_NEWLINK: u16 = 16;
@@ -24,10 +25,12 @@ const RTM_DELLINK: u16 = 17;
 const RTM_GETLINK: u16 = 18;
 /// Size of `struct ifinfomsg`: family, type, index, flags, change.
 const LINK_HEADER_BYTES: usize = 16;
-/// Interface flags: administratively up, and loopback.
+/// Interface flags: `IFF_UP` means administratively up, and `IFF_LOOPBACK` marks the loopback
+/// interface.
 pub(super) const IFF_UP: u32 = 1;
 const IFF_LOOPBACK: u32 = 8;
-/// Interface attributes: name, bridge or bond, and link info, which contains the kind.
+/// Netlink attributes of an interface: its name, the bridge or bond that it belongs to, and its
+/// link info, in which the interface's kind is nested.
 const IFLA_IFNAME: u16 = 3;
 pub(super) const IFLA_MASTER: u16 = 10;
 pub(super) const IFLA_LINKINFO: u16 = 18;
@@ -60,7 +63,7 @@ pub(super) const RTA_GATEWAY: u16 = 5;
 const RTA_VIA: u16 = 18;
 /// Route attribute with the preferred source address.
 const RTA_PREFSRC: u16 = 7;
-/// Route types: to another machine, and to an address of this host.
+/// Route types: `RTN_UNICAST` leads to another machine, and `RTN_LOCAL` to an address of this host.
 pub(super) const RTN_UNICAST: u8 = 1;
 const RTN_LOCAL: u8 = 2;
 
@@ -121,7 +124,8 @@ fn route_to<T>(
     request.resize(ROUTE_HEADER_BYTES, 0);
     let mut attributes = AttributeWriter::new(&mut request);
     attributes.put_bytes(RTA_DST, &ip_bytes(ip));
-    // Every interface has a link-local route, so a scoped address must name its interface.
+    // An IPv6 link-local address is ambiguous, because every interface has a route to it. Pass its
+    // scope ID as the output interface.
     if let SocketAddr::V6(scoped) = destination
         && scoped.scope_id() != 0
     {
@@ -202,12 +206,13 @@ fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
         interface: read_u32(&header[4..])?,
         ip,
         prefix_bits: header[1],
-        // Ignore the flags for IPv4, where the bit of `IFA_F_TEMPORARY` means `IFA_F_SECONDARY`.
+        // IPv4 addresses always count as stable. Their flags cannot be tested with this mask,
+        // because the bit of `IFA_F_TEMPORARY` means `IFA_F_SECONDARY` for IPv4.
         is_stable: ip.is_ipv4() || header[2] & UNSTABLE_ADDRESS_FLAGS == 0,
     })
 }
 
-/// Reads index, flags, name, kind and bridge of an interface.
+/// Parses a netlink link message into an interface, with its index, flags, name, kind and bridge.
 fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
     let (header, attributes) = link.split_first_chunk::<LINK_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
@@ -272,8 +277,8 @@ pub(super) fn send_change_request(
     exchange(NETLINK_ROUTE, (kind, NLM_F_ACK | flags), message, |_| {})
 }
 
-/// Encodes a `struct ifinfomsg` that sets `flags` on the interface `index`. With index 0, the
-/// kernel assigns one.
+/// Encodes a `struct ifinfomsg` that sets `flags` on the interface `index`. If `index` is 0, the
+/// kernel assigns an index to the new interface.
 pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }
@@ -295,8 +300,9 @@ fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
     }
 }
 
-/// Whether this process may change addresses. Requests the removal of an address from an interface
-/// that does not exist, so nothing can change. The kernel checks privileges first.
+/// Checks that this process may change IP addresses. The test asks the kernel to remove an address
+/// from an interface that does not exist. That changes nothing, but the kernel checks privileges
+/// before it looks for the interface.
 ///
 /// # Errors
 /// If the kernel denies the request.

@@ -3,9 +3,9 @@
 
 /// Length of an attribute header.
 const HEADER_BYTES: usize = 4;
-/// Flag for nested attributes (`NLA_F_NESTED`).
+/// Flag in an attribute's type which says that its value consists of further attributes.
 const NLA_F_NESTED: u16 = 1 << 15;
-/// Mask of the type without its flags.
+/// Mask that removes the flag bits from an attribute's type field.
 const NLA_TYPE_MASK: u16 = 0x3fff;
 
 /// Writes attributes at the end of a message.

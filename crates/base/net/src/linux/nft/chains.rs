@@ -1,5 +1,5 @@
-//! Base chains of all tables, also those of other programs. A base chain gets packets from a hook
-//! of netfilter.
+//! Lists the base chains of all nf_tables tables, including those of other programs. A base chain
+//! is one that receives packets from a netfilter hook.
 
 use super::batch::{NFGENMSG_BYTES, NFNL_SUBSYS_NFTABLES, kind};
 use crate::linux::netlink::{

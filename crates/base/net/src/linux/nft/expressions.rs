@@ -7,7 +7,7 @@ use crate::linux::netlink::attributes::AttributeWriter;
 /// following registers.
 pub const FIRST_REGISTER: u32 = 8;
 
-/// Packet properties that the `meta` expression can load.
+/// Keys of the packet properties that nf_tables' `meta` expression can load.
 pub const META_FAMILY: u32 = 15;
 pub const META_PROTOCOL: u32 = 16;
 pub const META_INPUT_INTERFACE_KIND: u32 = 26;
@@ -16,7 +16,8 @@ pub const META_INPUT_INTERFACE_KIND: u32 = 26;
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
-/// Offset of the flags byte in a TCP header, followed by its SYN and ACK bits (RFC 9293, 3.1).
+/// Offset of the flags byte in a TCP header. The next two constants are the SYN and ACK bits of
+/// that byte (RFC 9293, 3.1).
 pub const TCP_FLAGS_OFFSET: u32 = 13;
 pub const TCP_FLAG_SYN: u8 = 0x02;
 pub const TCP_FLAG_ACK: u8 = 0x10;
@@ -53,7 +54,8 @@ impl ExpressionWriter<'_, '_> {
         self.load_payload_into(FIRST_REGISTER, base, offset, length)
     }
 
-    /// Loads a field of the packet into another register than the first.
+    /// Like [`Self::load_payload`], but loads the packet's field into `register` instead of the
+    /// first register.
     pub fn load_payload_into(
         &mut self,
         register: u32,

@@ -76,9 +76,10 @@ impl ManagedTable {
         Ok(())
     }
 
-    /// Whether the table still has the expected rules and elements. They are read from the kernel
-    /// only if the ruleset's generation number has changed. Usually that is caused by a change to
-    /// another table.
+    /// Whether the kernel's table still has the rules and elements that this process wrote.
+    ///
+    /// They are read back only if the ruleset's generation number has changed. A new number alone
+    /// proves nothing, because it usually comes from a change to another table.
     fn is_unchanged(&mut self) -> Result<bool, NftError> {
         let Some(expected) = self.generation else {
             return Ok(false);
@@ -132,8 +133,9 @@ impl ManagedTable {
         } else {
             read_rules(self.nft_connection()?, table)?
         };
-        // If the generation is not the expected one, another program made a concurrent change. The
-        // rules that were just read may then be that program's, so the table's state stays unknown.
+        // Each commit increments the ruleset's generation number by one. Any other value means that
+        // another program made a concurrent change. The rules that were just read could then be
+        // that program's, so leave the table's state unknown.
         let expected = generation.wrapping_add(commits);
         self.generation = (self.nft_connection()?.generation()? == expected).then_some(expected);
         Ok(())
@@ -157,8 +159,8 @@ impl ManagedTable {
         Ok(())
     }
 
-    /// Commits `batch` plus the element changes, split into further batches if they do not fit.
-    /// Returns the number of commits.
+    /// Appends the element `changes` to `batch` and commits it. Changes that do not fit are
+    /// committed in further batches. Returns the number of batches committed.
     fn commit<'a>(
         &mut self,
         mut batch: Batch,

@@ -1,5 +1,5 @@
-//! Netlink socket for nf_tables. The kernel processes a message before the call that sends it
-//! returns. All responses are then available, so nothing here waits.
+//! Netlink socket for nf_tables. Nothing here waits for the kernel: it processes a message during
+//! the `send` call, so all responses are ready when that call returns.
 
 use std::io;
 
@@ -10,19 +10,20 @@ use crate::linux::netlink::{
     protocols::NETLINK_NETFILTER,
 };
 
-/// Requested size of the send buffer, large enough for a batch with set elements for all 65,535
-/// ports. Setting it needs privileges in the initial user namespace. Without them, batches are
-/// limited to [`UNPRIVILEGED_BATCH_BYTES_MAX`].
+/// Size that this process requests for the socket's send buffer. It fits a batch with set elements
+/// for all 65,535 ports. Enlarging the buffer needs privileges in the initial user namespace.
+/// Without them, batches are limited to [`UNPRIVILEGED_BATCH_BYTES_MAX`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
-/// The batch size limit if the send buffer cannot be enlarged. The default buffer has 212,992
-/// bytes, some of which the kernel uses for its own data.
+/// Maximum size of a batch if this process may not enlarge the socket's send buffer. The default
+/// buffer has 212,992 bytes, some of which the kernel uses for its own data.
 const UNPRIVILEGED_BATCH_BYTES_MAX: usize = 64 * 1024;
 /// Size of the receive buffer, in bytes. Large enough for any single datagram of a netlink dump.
 const RECEIVE_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
 
-/// Response flags: a change interrupted the dump; the acknowledgement has extended attributes.
+/// Flags of a netlink response. `NLM_F_DUMP_INTR` means that a concurrent change interrupted the
+/// dump. `NLM_F_ACK_TLVS` means that the acknowledgement has extended attributes.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 
@@ -135,8 +136,9 @@ impl NftConnection {
         generation.ok_or_else(|| NftError::InvalidResponse(io::ErrorKind::InvalidData.into()))
     }
 
-    /// Requests all objects of a type, and retries until no change interrupts the dump. Each
-    /// attempt begins with an empty result.
+    /// Lists all nf_tables objects of one type (a netlink dump), and lets `take` add each to the
+    /// result. If a concurrent change interrupts the dump, starts again with an empty result, for
+    /// at most [`DUMP_ATTEMPTS_MAX`] attempts.
     pub fn dump<T: Default>(
         &mut self,
         kind: u8,
@@ -165,7 +167,8 @@ impl NftConnection {
     ) -> Result<bool, NftError> {
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
-        // Unless this is a dump, request an acknowledgement, which marks the end of the response.
+        // A dump ends with its own marker message. For any other request, ask for an
+        // acknowledgement, so that the end of the response can be recognised.
         let flags = if flags == 0 { NLM_F_ACK } else { flags };
         let mut bytes = Vec::new();
         batch::write_nft_message(&mut bytes, kind, flags, sequence, fill);

@@ -18,7 +18,8 @@ use crate::linux::netlink::{
     ip_bytes, read_ip,
 };
 
-/// Data types of elements, for display by `nft list`.
+/// Type IDs for the keys and values of nf_tables sets. `nft list` uses them to display the
+/// elements.
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_PROTOCOL: u32 = 12;
@@ -27,7 +28,7 @@ const CONCAT_TYPE_SHIFT_BITS: u32 = 6;
 /// Flag that makes a set a map.
 const NFT_SET_MAP: u32 = 0x8;
 
-/// Data type and length of the keys or values of a set.
+/// The type ID and the length in bytes of an nf_tables set's keys or values.
 pub type DataType = (u32, u32);
 pub const PROTOCOL_AND_PORT_TYPE: DataType =
     (TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8);
@@ -39,7 +40,7 @@ pub type SetElements = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Chain, handle and comment of each rule, as the kernel encodes them.
 pub type RuleIdentities = Vec<[Option<Vec<u8>>; 3]>;
 
-/// Writes the expressions of a rule.
+/// A callback that writes the expressions of an nf_tables rule.
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
 /// The name of one of the agent's tables, and the bind address that its rules match.
