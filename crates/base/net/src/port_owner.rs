@@ -8,7 +8,7 @@ use catalog::Protocol;
 #[cfg(target_os = "linux")]
 use crate::socket_table::{STATE_LISTEN, SocketEntry};
 
-/// Maximum number of processes to inspect.
+/// Maximum number of processes to inspect in one scan of `/proc`.
 pub(crate) const SCANNED_PROCESSES_MAX: usize = 32_768;
 
 /// A process that has bound a port. It is displayed as `nginx (pid 12)`.
@@ -78,7 +78,8 @@ pub fn find_owner(_protocol: Protocol, _address: SocketAddr) -> Option<PortOwner
     None
 }
 
-/// The inodes of the sockets in tables of `/proc/net` that conflict with `address`.
+/// Returns the inodes of the sockets that prevent binding `address`. `tables` is the text of socket
+/// tables such as `/proc/net/tcp`.
 #[cfg(target_os = "linux")]
 fn conflicting_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> Vec<u64> {
     let wanted = address.ip().to_canonical();

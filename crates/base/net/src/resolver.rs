@@ -141,12 +141,13 @@ impl Resolver {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_names.contains(&name) {
-            // The name refers to this host. Return both the static address and the host's address,
-            // because clients get whichever of the two the server listens on.
+            // The name refers to this host. Return both its static address and this host's own
+            // address: the server may listen on either, and clients are given the one that it
+            // listens on.
             return Some([address].into_iter().chain(host.address).collect());
         }
-        // Do not override a loopback name: unrelated checks also use `localhost`, and may need its
-        // address in the other family.
+        // Ignore a static address that is a loopback address. Unrelated health checks also look up
+        // `localhost`, and may need its address in the other IP family.
         (!address.is_loopback()).then(|| vec![address])
     }
 
@@ -267,7 +268,7 @@ impl SharedResolverState {
         if is_exhaustion && let Some(system) = &*system {
             return system.clone();
         }
-        // A missing file means its defaults, as in libc.
+        // Treat a missing file as empty, so that the defaults apply, as in libc.
         let [resolv_conf, hosts] = files.map(Result::unwrap_or_default);
         let fresh = Arc::new(SystemConfig {
             fingerprints,
@@ -315,15 +316,17 @@ impl SystemConfig {
     }
 }
 
-/// The kind of records that a lookup is about.
+/// The kind of DNS records that a lookup asks for.
 #[derive(Debug, Clone, Copy)]
 enum LookupKind {
     Addresses,
     Services,
 }
 
-/// Queries each name that the search list yields for `name`, in order, until one has records. The
-/// future is boxed, since each crate that awaits an `async fn` compiles its own copy.
+/// Queries each name that the search list yields for `name`, in order, until one has records.
+///
+/// This function returns a boxed future to reduce code size: an `async fn` would be compiled again
+/// in each crate that awaits it.
 fn query_with_search_list<'a>(
     settings: &'a ResolvConf,
     name: &'a str,
@@ -374,8 +377,8 @@ async fn query_addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnsw
     }
 }
 
-/// Merges the answers for both address families. If the first has addresses, waits only briefly for
-/// the second.
+/// Merges the answers of an A and an AAAA query. If the answer that arrived `first` has addresses,
+/// waits only briefly for the `second`.
 async fn merge_family_answers(
     first: Result<QueryAnswer, QueryError>,
     second: impl Future<Output = Result<QueryAnswer, QueryError>>,

@@ -178,8 +178,9 @@ impl TrustedCertVerifier {
             .iter()
             .map(|der| Certificate::parse(der))
             .collect();
-        // Only CAs become roots, so that a trusted server's key cannot impersonate other servers.
-        // Certificates that fail to parse are left to rustls.
+        // Use only CA certificates as roots, so that the key of a trusted server certificate cannot
+        // be used to impersonate other servers. Certificates that cannot be parsed here are passed
+        // on for rustls to judge.
         let authorities = certificates.iter().zip(&parsed);
         let authorities =
             authorities.filter(|(_, parsed)| parsed.as_ref().is_none_or(Certificate::is_ca));

@@ -56,7 +56,7 @@ impl From<u8> for Exit {
     }
 }
 
-/// The reason why a command failed. The SSH sessions of `sidecar up` send it as JSON.
+/// The error of a failed CLI command. `sidecar up` also passes it between hosts, as JSON over SSH.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
     /// The process exit code. It is [`Exit::Ok`] only if the command stopped because its output

@@ -33,8 +33,8 @@ pub struct Finding {
     pub cause: Option<String>,
     /// How to fix the problem. The text ends with the command, if there is one.
     pub fix: Option<String>,
-    /// Only the command that `fix` ends with: a shell command line, or `NAME=value` for a setting
-    /// of the agent.
+    /// The command at the end of `fix`, on its own. It is a shell command line, or `NAME=value` for
+    /// a setting of the agent.
     pub command: Option<String>,
     /// Machine-readable code of the step's problem. Not serialised.
     #[serde(skip)]

@@ -149,8 +149,8 @@ impl Problem {
     }
 
     /// Marks the problem as confidential, because its texts may quote the arguments or output of a
-    /// health check. Unauthorised readers see `headline` instead, so it must not quote either of
-    /// those.
+    /// health check. Unauthorised readers see only `headline`, which must therefore quote neither
+    /// the arguments nor the output.
     #[must_use]
     pub fn with_redacted_headline(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());

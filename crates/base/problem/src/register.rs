@@ -60,8 +60,8 @@ impl Default for Reporter {
 }
 
 impl Reporter {
-    /// Makes this reporter log only at `debug` level from now on. Use it for problems that whoever
-    /// reads this log cannot fix.
+    /// Makes this reporter log only at `debug` level from now on. Use this for problems that the
+    /// reader of this process's log cannot fix.
     pub fn make_quiet(&mut self) {
         self.is_quiet = true;
     }

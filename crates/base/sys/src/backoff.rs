@@ -5,7 +5,8 @@ use std::time::Duration;
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::time::Instant;
 
-/// The backoff resets if no attempt fails for this long after a delay has ended.
+/// The delay returns to its initial value if no attempt fails for this long after the last delay
+/// has ended. A backoff with a longer maximum delay waits for that maximum instead.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only

@@ -35,8 +35,8 @@ impl<T> Journal<T> {
         self.last += 1;
     }
 
-    /// Records that `lost` entries were never stored. Drops all kept entries too, so that every
-    /// existing reader notices the gap.
+    /// Skips `lost` entry numbers, for events that were never stored. Also drops all stored
+    /// entries, so that every existing reader notices the gap.
     pub fn record_lost_entries(&mut self, lost: u64) {
         self.entries.clear();
         self.last += lost;
@@ -59,8 +59,8 @@ impl<T> Journal<T> {
         self.entries.iter()
     }
 
-    /// Returns the entries after a cursor; `None` if some of them are no longer kept, or if it is
-    /// ahead of the journal.
+    /// Returns the entries whose numbers are greater than `cursor`. Returns `None` if some of them
+    /// have already been dropped, or if `cursor` is greater than the number of the latest entry.
     pub fn entries_after(&self, cursor: u64) -> Option<Iter<'_, T>> {
         let unread = usize::try_from(self.last.checked_sub(cursor)?).ok()?;
         let read = self.entries.len().checked_sub(unread)?;

@@ -106,12 +106,13 @@ pub fn missing_or_changed_json_paths(
     }
 }
 
-/// Asserts that this version loads each release's state file without loss, and saves it in a form
-/// that the release can read. `rewrite` loads the file, and returns the content that an agent would
-/// save.
+/// Asserts that this version loads the state file of each earlier release without loss, and saves
+/// it in a form that the earlier release can read. `rewrite` loads the file, and returns the
+/// content that an agent would save.
 ///
 /// # Panics
-/// If that content lacks a value, or has a later version.
+///
+/// If the rewritten content lacks a value of the original, or has a later format version.
 pub fn assert_state_round_trips(file: StateFile, rewrite: impl Fn(&StateDirectory) -> Vec<u8>) {
     let values = |content: &[u8]| {
         let values = serde_json::Deserializer::from_slice(content).into_iter::<Value>();

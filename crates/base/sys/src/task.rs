@@ -67,8 +67,9 @@ pub async fn sleep_until_some(deadline: Option<Instant>) {
     }
 }
 
-/// Waits for the value to change; returns `false` on `shutdown` or if the sender is gone. A change
-/// that is simultaneous with `shutdown` wins, so a task that persists the value misses no update.
+/// Waits for the value to change. Returns `false` on `shutdown`, or if the sender is gone. If a
+/// change and `shutdown` are both pending, the change is reported first, so that a task that
+/// persists the value misses no update.
 pub async fn changed_or_shutdown<T>(
     value_rx: &mut watch::Receiver<T>,
     shutdown: &CancellationToken,

@@ -129,7 +129,8 @@ impl UdpServer {
         };
         let sent = self.state.try_send((&self.socket).into(), &transmit);
         if sent.is_err() {
-            // Treated like a packet loss: the client retries.
+            // Only count the failure. To the client it looks like a lost packet, so the client
+            // retries.
             self.status.count_send_failure();
         }
     }

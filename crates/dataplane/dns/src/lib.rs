@@ -80,7 +80,8 @@ async fn serve(
     }
     let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(settings)));
     tokio::select! {
-        // Polled first, so that the zone is filled before the first answer.
+        // Poll `publish_zones` first, so that the zone is filled before the first query is
+        // answered.
         biased;
         () = publish_zones(views_rx, &zones_tx, status) => Ok(()),
         ended = async {

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, btree_map::Entry};
 
 use catalog::Timestamp;
 
-/// Maximum length of a label, in bytes: DNS allows 63, of which SRV records take one for an
-/// underscore.
+/// Maximum length of a service's DNS label, in bytes. DNS allows 63, but the names of SRV records
+/// need one of those for a leading underscore.
 const LABEL_BYTES_MAX: usize = 62;
 
 /// Converts a service name to a DNS label: in lower case, with a hyphen for each character that is
@@ -30,14 +30,15 @@ pub fn to_dns_label(name: &str) -> Option<String> {
 /// none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceLabels<'a> {
-    /// The service that has each label.
+    /// Maps each DNS label to the name of the service that was given the label.
     pub by_label: BTreeMap<String, &'a str>,
-    /// One sentence for each service without a label, with the reason.
+    /// One message for each service that got no DNS label, explaining why.
     pub nameless: Vec<String>,
 }
 
-/// Assigns labels to services. `oldest` returns the creation time of a service's oldest instance;
-/// it is called only for services with the same label.
+/// Assigns a DNS label to each service. If several services map to the same label, the oldest
+/// service gets it. `oldest_instance_time` returns the creation time of a service's oldest
+/// instance, and is called only for such conflicts.
 pub fn assign_labels<'a>(
     services: impl IntoIterator<Item = &'a str>,
     oldest_instance_time: impl Fn(&str) -> Timestamp,

@@ -41,7 +41,8 @@ impl<'a> Question<'a> {
             return Some(question);
         }
         question.head.response_code = ResponseCode::FormErr;
-        // Allow one authority record: a zone transfer request has one, and is refused later.
+        // Allow one authority record, because a zone transfer request may have one. Such a request
+        // is refused later.
         if counts.queries != 1
             || counts.answers != 0
             || counts.authorities > 1

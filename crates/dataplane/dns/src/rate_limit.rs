@@ -38,9 +38,8 @@ impl Default for ResponseRateLimiter {
 }
 
 impl ResponseRateLimiter {
-    /// Charges a response to the budget of `source`, and returns whether it may be sent. The two
-    /// sizes are those of the query and of its response, in bytes. The closure returns the current
-    /// time in seconds, on any clock.
+    /// Charges a response to the byte budget of the client at `source`, and returns whether the
+    /// response may be sent. `now_secs` returns the current time in seconds, on any clock.
     pub(super) fn allows(
         &mut self,
         source: IpAddr,
@@ -50,8 +49,8 @@ impl ResponseRateLimiter {
     ) -> bool {
         let free = 2 * (query_bytes + IP_UDP_HEADER_BYTES);
         let sent = response_bytes + IP_UDP_HEADER_BYTES;
-        // Exempt small responses, which amplify little, and loopback sources, which another host
-        // cannot spoof.
+        // Do not limit small responses, because they barely amplify traffic. Do not limit loopback
+        // sources either, because another host cannot spoof them.
         if sent <= free || source.is_loopback() {
             return true;
         }

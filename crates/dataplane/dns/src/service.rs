@@ -54,8 +54,9 @@ pub(super) struct ServiceEndpoint {
 }
 
 impl ServiceRecords {
-    /// Builds the records of the service with this DNS label. `instances` is the parent domain of
-    /// its instances' names. Returns `before` if that was built from the same inputs.
+    /// Builds the records of the service with this DNS label. `instances` is the domain under which
+    /// the service's instances are named. If the previous records (`before`) were built from the
+    /// same `inputs`, returns them instead.
     pub(super) fn build_or_reuse(
         label: &str,
         instances: &Name,
@@ -67,8 +68,8 @@ impl ServiceRecords {
             return before.clone();
         }
         let name = instances
-            // Pass the label as bytes. As text, a label that begins with `xn--` would have to be
-            // valid Punycode.
+            // Pass the label as bytes, because hickory would require a text label that begins with
+            // `xn--` to be valid Punycode.
             .prepend_label(label.as_bytes())
             .expect("invariant: a label fits below a short name");
         let tcp = service_endpoints(&name, ttl, &inputs.tcp);

@@ -34,8 +34,8 @@ use super::{
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
-/// SOA timers for secondary servers, in seconds. There are no such servers, but the record has the
-/// fields.
+/// Timers in the SOA record, in seconds. Only secondary name servers use them, and this zone has
+/// none, but the record requires the fields.
 const SOA_REFRESH_SECS: i32 = 3600;
 const SOA_RETRY_SECS: i32 = 600;
 const SOA_EXPIRE_SECS: i32 = 86_400;
@@ -77,8 +77,8 @@ pub(super) struct Zone {
 pub(super) enum ZoneLookup<'a> {
     /// The name is outside of the zone.
     OutsideZone,
-    /// The name is in the zone. `apex` is the length in bytes of its suffix that is the zone's own
-    /// name.
+    /// The name is in the zone. It ends with the zone's own name, and `apex` is the length of that
+    /// suffix in bytes.
     InZone {
         apex: usize,
         /// Node of the name; `None` if the name does not exist.
@@ -119,8 +119,9 @@ fn services_owning_ports<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTre
     if routes.vacant.is_empty() {
         return owners;
     }
-    // A tcp-mode port without healthy instances has no route, so find its owner in the catalog's
-    // records. Skip claims that were excluded from the routes, as those do not own the port.
+    // A `tcp`-mode port without healthy instances has no route, so look up the service that owns
+    // the port in the catalog. Skip services whose claim to the port was excluded from the routes,
+    // as they do not own it.
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
     let excluded: HashSet<_> = excluded.collect();
@@ -175,8 +176,9 @@ impl Zone {
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
                 let mut contact = self.instance_address(port, endpoint, is_direct)?;
-                // Use the address that the instance's host announces to the cluster, since the DNS
-                // client may be outside this host's NAT.
+                // The instance runs on this host. Answer with the address that this host announces
+                // to the cluster instead of the local one, since the DNS client may be outside this
+                // host's NAT.
                 if is_direct
                     && *endpoint.hostname == *snapshot.hostname
                     && let Some(record) = snapshot.service(&endpoint.hostname, &endpoint.id)
@@ -239,8 +241,9 @@ impl Zone {
         }
     }
 
-    /// Returns the address at which clients reach an endpoint: its own if `is_direct`, otherwise
-    /// the proxy's. `None` if the proxy is needed and this host has no data plane.
+    /// Returns the address that DNS gives to clients for an endpoint. That is the endpoint's own
+    /// address if `is_direct` is set, and otherwise the proxy's address. Returns `None` if the
+    /// proxy is needed but this host has no data plane.
     fn instance_address(
         &self,
         service_port: u16,
@@ -263,7 +266,7 @@ impl Zone {
         self.settings.ttl
     }
 
-    /// Number of services with names.
+    /// Returns the number of services that have a DNS name.
     pub(super) fn service_count(&self) -> usize {
         self.services.len()
     }
@@ -291,7 +294,8 @@ impl Zone {
         ZoneLookup::InZone { apex, node }
     }
 
-    /// Looks up labels below `service.sidecar`, from right to left.
+    /// Looks up a name under `service.sidecar`. `labels` are the name's remaining labels, from
+    /// right to left.
     fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<ZoneNode<'_>> {
         match labels {
             [] | [b"_tcp" | b"_udp"] => Some(ZoneNode::EmptyNonTerminal),

@@ -35,8 +35,8 @@ pub enum BuiltinPorts {
     /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
     /// containers on this host publish.
     Fallback,
-    /// No service port. The proxy still serves stand-ins (placeholder containers that carry a
-    /// service's name), and tunnels to this host's instances.
+    /// The built-in proxy serves no service port. It still serves stand-ins (placeholder containers
+    /// that carry a service's name), and tunnels to this host's instances.
     None,
 }
 
@@ -70,7 +70,8 @@ pub struct DataPlaneSetup<'a> {
     pub tasks: &'a TaskTracker,
     /// The bind address: the IP address at which clients on this host reach services.
     pub bind: IpAddr,
-    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    /// The agent's gossip port. It also serves as an ID that tells apart several agents in one
+    /// network namespace.
     pub gossip_port: u16,
     /// Ports of the agent itself.
     pub reserved_ports: Vec<u16>,
@@ -97,7 +98,8 @@ impl DataPlaneKind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Value of `SIDECAR_PROXY`, and of `plane` in the API.
+    /// Returns the name of this kind of data plane, as used in `SIDECAR_PROXY` and in the API's
+    /// `plane` field.
     pub fn name(self) -> &'static str {
         match self {
             Self::Builtin => "builtin",
@@ -108,7 +110,7 @@ impl DataPlaneKind {
         }
     }
 
-    /// Name in log lines.
+    /// Returns the name of this kind of data plane for log messages.
     pub fn display_name(self) -> &'static str {
         match self {
             Self::Builtin => "the built-in proxy",
@@ -119,7 +121,7 @@ impl DataPlaneKind {
         }
     }
 
-    /// Returns which ports the built-in proxy serves with this kind of data plane.
+    /// Returns which ports the built-in proxy serves when the host runs this kind of data plane.
     pub fn builtin_ports(self) -> BuiltinPorts {
         match self {
             Self::Builtin | Self::Kernel => BuiltinPorts::All,

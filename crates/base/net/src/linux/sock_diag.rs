@@ -100,7 +100,7 @@ fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
 pub fn destroy_all_listeners(address: SocketAddr) {
     for _ in 0..LISTENERS_PER_ADDRESS_MAX {
         if let Err(error) = destroy_listener(address) {
-            // The normal way out of the loop: no listener is left.
+            // This error is the loop's normal exit: it means that no listener is left.
             return debug!(%address, %error, "closed the listeners of a port");
         }
     }
@@ -132,8 +132,8 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         bytes.extend(encode_request(family, (number, 0, u32::MAX), &identity));
     });
     CACHED_NETLINK_SOCKET.with_borrow_mut(|kept| {
-        // The socket is cached again only on success, so that a later request cannot read a stale
-        // response.
+        // Take the netlink socket out of the cache, and put it back only on success. After a
+        // failure, a later request could otherwise read the stale response to this one.
         let socket = kept.take().or_else(|| connect(NETLINK_SOCK_DIAG).ok())?;
         socket.send(&message, 0).ok()?;
         message.clear();
@@ -142,8 +142,8 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         Some(())
     })?;
     let response = Messages(&message).find(|response| response.kind == SOCK_DIAG_BY_FAMILY)?;
-    // If the connection is gone, the kernel returns a listener on the client's port instead; ignore
-    // that. The second byte is the socket state.
+    // If the connection no longer exists, the kernel may return a listening socket on the client's
+    // port instead. Ignore such a response. Its second byte is the socket's state.
     if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(TCP_LISTEN.2) {
         return None;
     }
@@ -201,8 +201,8 @@ pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
     listed.is_ok() && is_seen
 }
 
-/// Calls `take` with the `inet_diag_msg` of each socket that matches `selection`. `attributes` are
-/// encoded netlink attributes that ask the kernel for additional data.
+/// Calls `on_message` with the `inet_diag_msg` of each socket that matches `selection`.
+/// `attributes` are encoded netlink attributes that ask the kernel for additional data.
 pub fn list_sockets(
     selection: SocketSelection,
     attributes: &[u8],
@@ -216,8 +216,8 @@ pub fn list_sockets(
     Ok(())
 }
 
-/// Queries the kernel about the connection `stream`, whatever its TCP state, and calls `take` with
-/// the resulting `inet_diag_msg`.
+/// Queries the kernel about the connection `stream`, whatever its TCP state, and calls `on_message`
+/// with the resulting `inet_diag_msg`.
 pub fn query_connection(
     selection: SocketSelection,
     stream: &TcpStream,

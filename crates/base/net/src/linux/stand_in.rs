@@ -33,11 +33,11 @@ pub const PORTS_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
 pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
-/// Token with which a stand-in's hello message says that it supports `Close`. Older proxies skip
-/// it, as they would an invalid port.
+/// Word in a stand-in's hello message that announces support for [`Message::Close`]. Older proxies
+/// take the word for an invalid port and skip it.
 const CAN_CLOSE_TOKEN: &str = "can-close";
-/// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
-/// stand-in's command line.
+/// Prefix of a word that names a partner service, which is a service that shares a host name with
+/// the stand-in's service. Such words appear in hello messages and on a stand-in's command line.
 pub const PARTNER_PREFIX: &str = "partner=";
 /// Maximum number of partners that a stand-in lists. A partner is another service that shares a
 /// host name with the stand-in's service.
@@ -119,7 +119,7 @@ pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
 /// Removes the filter that [`drop_syns`] attached, so that the listener accepts connections again.
 /// Needs no capability.
 pub fn accept_syns(listener: BorrowedFd<'_>) {
-    // Fails only for a socket without a filter.
+    // Detaching fails only if the socket has no filter, so the error is ignored.
     let _ = SockRef::from(&listener).detach_filter();
 }
 
@@ -256,7 +256,7 @@ impl StandInChannel {
 
     /// Shuts down the write half, and waits until the peer has done the same.
     pub async fn shut_down_and_wait(&self) {
-        // Fails only if the peer has gone.
+        // The shutdown fails only if the peer is already gone, so the error is ignored.
         let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);
         while self.receive().await.is_ok() {}
     }

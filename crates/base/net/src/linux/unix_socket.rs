@@ -11,7 +11,7 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
+/// Maximum number of file descriptors sent in one message. Linux accepts up to 253 (`SCM_MAX_FD`).
 pub const DESCRIPTORS_MAX: usize = 128;
 
 /// Sends `bytes` (a single byte, or one packet) over a Unix socket, with up to [`DESCRIPTORS_MAX`]

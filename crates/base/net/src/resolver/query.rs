@@ -24,14 +24,14 @@ use sys::process::descriptors;
 /// Timeout per name server in the first round of queries. It is short, so that a dead first server
 /// does not use up a health check's time. Slow servers get the full timeout in later rounds.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a datagram, in bytes.
+/// Maximum size of a UDP response from a name server, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// The records that answer a query; none for a name that does not exist.
 #[derive(Debug)]
 pub(super) struct QueryAnswer {
     pub(super) records: Vec<RData>,
-    /// Time for which the records may be used.
+    /// How long the records may be cached.
     pub(super) ttl: Duration,
     /// Whether `records` may lack addresses, because one of the A and AAAA queries failed.
     pub(super) is_partial: bool,
@@ -122,7 +122,7 @@ fn extract_answer(response: Message, name: &Name, kind: RecordType) -> QueryAnsw
     let mut owner = name.clone();
     let mut records = Vec::new();
     let mut ttl = u32::MAX;
-    // Servers put an alias before the records of its target.
+    // One pass is enough, because servers put a CNAME record before the records of its target.
     for record in response.answers {
         if record.name != owner {
             continue;

@@ -10,8 +10,8 @@ use resolv_conf::{Config, ScopedIp};
 
 use crate::interfaces::interfaces;
 
-/// libc's limits on name servers, `timeout`, `attempts` and `ndots`. Since glibc 2.26, the search
-/// list has no limit.
+/// The limits that libc applies to resolv.conf: the number of name servers, and the options
+/// `timeout`, `attempts` and `ndots`. The search list has had no limit since glibc 2.26.
 const SERVERS_MAX: usize = 3;
 const TIMEOUT_SECS_MAX: u32 = 30;
 const ATTEMPTS_MAX: u32 = 5;

@@ -97,8 +97,9 @@ impl NameTracker {
         let (slots, lookups_tx) = (self.slots.clone(), self.lookups_tx.clone());
         AbortOnDropHandle::new(sys::task::spawn(async move {
             while let Ok(slot) = slots.acquire().await {
-                // No timeout here: resolv.conf bounds the lookup, and a shorter timeout would never
-                // reach the second name server.
+                // The lookup needs no extra timeout, as the timeouts in resolv.conf already limit
+                // it. A shorter timeout would cancel the lookup before it tried the second name
+                // server.
                 let result = resolver.addresses(&name).await;
                 drop(slot);
                 let name = name.clone();
@@ -122,7 +123,7 @@ impl NameTracker {
                 self.changed().await;
             }
         };
-        // Later results arrive through `changed`.
+        // A timeout is not an error: the caller gets the remaining results through `changed`.
         let _ = tokio::time::timeout(timeout, first_results).await;
     }
 
@@ -170,9 +171,9 @@ impl NameTracker {
             .map_or(&[], |tracked| &tracked.resolved)
     }
 
-    /// Returns the name's other addresses in the same family. They are in ascending order, starting
-    /// after the current one and wrapping around, so repeatedly switching to the first visits them
-    /// all.
+    /// Returns the name's other resolved addresses that have the same IP family as its selected
+    /// address. They are in ascending order, starting after the selected address and wrapping
+    /// around. A caller that keeps switching to the first alternative therefore visits them all.
     pub fn alternative_addresses(&self, name: &str) -> Vec<IpAddr> {
         let tracked = self.names.get(name);
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
@@ -207,8 +208,9 @@ fn ip_family_lookup_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bo
             .all(|other| other.is_ipv4() != address.is_ipv4())
 }
 
-/// Selects the address to use from `listed`, which is sorted by reachability. Prefers the IP family
-/// of `family`, and within a family keeps the `current` address.
+/// Selects the address to use from `listed`, which is sorted by reachability. Prefers addresses
+/// that have the same IP version as the address `family`. Among addresses of one IP version, keeps
+/// the `current` one.
 fn select_address(
     listed: &[IpAddr],
     current: Option<IpAddr>,

@@ -24,8 +24,8 @@ pub struct DraftFile {
 }
 
 impl DraftFile {
-    /// Creates an empty temporary file with `mode`, less the umask. `path` must be in the same
-    /// directory as the file to replace.
+    /// Creates an empty temporary file at `path`, whose permissions are `mode` restricted by the
+    /// umask. `path` must be in the same directory as the file to replace.
     pub fn create(path: PathBuf, mode: u32) -> io::Result<Self> {
         // Remove any leftover file first, because it would keep its old mode.
         match fs::remove_file(&path) {

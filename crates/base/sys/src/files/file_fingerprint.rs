@@ -3,8 +3,8 @@
 
 use std::{fs::Metadata, os::unix::fs::MetadataExt, path::Path};
 
-/// Metadata that changes with new contents, with a replacement by rename, and with a copy that
-/// keeps the modification time.
+/// File metadata for detecting changes. It differs after the file is written to, replaced by a
+/// rename, or overwritten by a copy that preserves the modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileFingerprint {
     device: u64,

@@ -1,5 +1,5 @@
-//! File watcher that polls once a second. Polling works where notifications do not: bind mounts,
-//! exchanged symbolic links, overlays.
+//! Watches files for changes by polling once a second. Unlike file system notifications, polling
+//! also works with bind mounts, swapped symbolic links and overlay file systems.
 
 use std::{
     path::{Path, PathBuf},

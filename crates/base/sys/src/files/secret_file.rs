@@ -33,8 +33,8 @@ pub fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Calls `take` with the file's text, immediately and after each change, until `shutdown`. An error
-/// from `take` is reported as a problem until a later call succeeds.
+/// Calls `on_change` with the file's text, immediately and after each change, until `shutdown`. An
+/// error from `on_change` is reported as a problem until a later call succeeds.
 pub async fn watch_and_reload(
     path: PathBuf,
     shutdown: CancellationToken,

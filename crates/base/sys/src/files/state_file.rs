@@ -64,9 +64,10 @@ pub struct StateFile {
 /// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetentionPolicy {
-    /// An outdated copy is kept until it can be replaced.
+    /// If a write fails, the outdated copy of the file stays on disk until it can be replaced.
     Plain,
-    /// An outdated copy is worse than none, so it is deleted if it cannot be replaced.
+    /// An outdated copy of the file is worse than no file. If a write fails, the old copy is
+    /// deleted.
     MustBeFresh,
     /// The file holds a secret, so only its owner can read it. A damaged file is renamed instead of
     /// overwritten, because it may be the only copy of the secret.
@@ -155,8 +156,9 @@ impl StateFile {
     }
 }
 
-/// Returns a file's format version, and parses nothing after it: in a newer format the rest may be
-/// anything, or may have been truncated by the read limit.
+/// Returns the format version in a state file's `content`. Parsing stops at the version, because in
+/// a newer format the rest may have any syntax, or may have been cut off by the size limit for
+/// reading.
 fn format_version_of(content: &[u8]) -> u64 {
     struct VersionVisitor<'a>(&'a mut u64);
 
@@ -180,8 +182,8 @@ fn format_version_of(content: &[u8]) -> u64 {
     }
 
     let mut version = 1;
-    // Stopping in the middle of the object yields an error, so ignore it. The file's own parser
-    // reports real corruption.
+    // The visitor stops in the middle of the JSON object, which serde reports as an error. Ignore
+    // that error. If the file really is corrupt, the caller's parser reports it later.
     let _ =
         serde_json::Deserializer::from_slice(content).deserialize_map(VersionVisitor(&mut version));
     version
@@ -225,7 +227,7 @@ struct PendingWrites {
     newer_format_reporters: BTreeMap<StateFile, Reporter>,
 }
 
-/// Hides the contents, which may be secrets.
+/// Omits the contents of the files from debug output, because they may be secrets.
 impl fmt::Debug for StateDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "StateDirectory({:?})", self.path())
@@ -233,8 +235,10 @@ impl fmt::Debug for StateDirectory {
 }
 
 impl StateDirectory {
-    /// Opens the directory, creating it if missing. If it is not writable, reports a problem when
-    /// `is_required`; otherwise the agent runs without it. Blocks.
+    /// Opens the directory, creating it if it is missing. Blocks.
+    ///
+    /// An unwritable directory is reported as a problem if `is_required` is set. If it is not set,
+    /// the agent runs without a state directory instead.
     pub fn open(path: &Path, is_required: bool) -> Self {
         let failure = fs::create_dir_all(path)
             .and_then(|()| probe_writable(path, b""))
@@ -272,7 +276,7 @@ impl StateDirectory {
         let shared = self.0.as_ref()?;
         let error = match file.read(&shared.path, parse) {
             // The directory is not writable, so the previous agent probably could not update the
-            // file either. Treat it as out of date.
+            // file either. Treat the file as out of date.
             Ok(_) if !shared.was_writable && file.kind == RetentionPolicy::MustBeFresh => {
                 return None;
             }
@@ -372,7 +376,8 @@ impl StateDirectoryInner {
         let kept = beside(&suffix);
         let mut pending = lock(&self.pending);
         if fs::rename(&path, &kept).is_err() {
-            // Retry the rename as part of the next write, so that the file is never overwritten.
+            // The rename failed. Retry it as part of the next write, so that the newer agent's file
+            // is never overwritten.
             pending.backups.insert(file, suffix);
         }
         let (path, kept) = (path.display(), kept.display());

@@ -1,4 +1,4 @@
-//! Format of the log, which the agent passes to its proxy process.
+//! The log format setting. The agent also passes it to its proxy process.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum number of keys; beyond it the oldest is evicted, so a flood of distinct keys costs
-/// bounded memory and at worst some repeated lines.
+/// Maximum number of message keys that the limiter remembers. Beyond this number the oldest key is
+/// evicted. A flood of distinct keys therefore uses bounded memory, and at worst causes some
+/// repeated lines.
 const TRACKED_KEYS_MAX: usize = 1024;
 
 /// Rate limiter that lets each kind of log message, identified by a key, through once per period.

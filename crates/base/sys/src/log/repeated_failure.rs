@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 const RESOLVED_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks a streak of failures of one operation, so that only two lines are logged: the first
-/// failure, and the total when the streak ends. Successes do not end the streak, because some
-/// attempts succeed even while file descriptors are scarce.
+/// failure, and the total when the streak ends.
+///
+/// Only a period without failures ends the streak. A single success does not, because some attempts
+/// succeed even while a cause such as a shortage of file descriptors persists.
 #[derive(Debug, Default)]
 pub struct RepeatedFailure {
     count: u64,

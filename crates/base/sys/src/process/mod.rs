@@ -49,7 +49,8 @@ pub fn low_descriptor_limit_warning() -> Option<Problem> {
 /// threads cannot query it.
 static EXITS_WITH_PARENT: AtomicBool = AtomicBool::new(false);
 
-/// Returns whether [`exit_with_parent`] was called. Child processes then get the same setting.
+/// Returns whether [`exit_with_parent`] was called. Callers use this to give their own child
+/// processes the same setting.
 #[cfg(target_os = "linux")]
 pub fn exits_with_parent() -> bool {
     EXITS_WITH_PARENT.load(Ordering::Relaxed)

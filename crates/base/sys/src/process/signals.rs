@@ -16,9 +16,10 @@ use tracing::info;
 /// The kind of shutdown that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopMode {
-    /// The host leaves the cluster, and its services are removed: SIGTERM, SIGINT.
+    /// Requested by SIGTERM or SIGINT. The host leaves the cluster, and its services are removed.
     Leave,
-    /// The agent will be back in a moment, and its services stay in all routes meanwhile: SIGUSR1.
+    /// Requested by SIGUSR1. The agent is about to be restarted, so its services stay in the routes
+    /// of all hosts meanwhile.
     Restart,
 }
 

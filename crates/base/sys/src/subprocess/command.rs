@@ -68,8 +68,10 @@ impl CommandError {
 }
 
 /// Runs a program until it exits or `limit` has passed. On exit status 0, returns the beginning of
-/// its output. The program gets an empty standard input and this process's environment, minus the
-/// secrets, since its output is shown to users.
+/// its output.
+///
+/// The program's standard input is empty. It inherits this process's environment without the secret
+/// variables, because its output is shown to users and could reveal them.
 pub async fn run(
     words: &[String],
     limit: Duration,

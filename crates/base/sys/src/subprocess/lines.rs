@@ -25,7 +25,8 @@ pub async fn next_line_async(pipe: &mut (impl AsyncBufRead + Unpin)) -> io::Resu
     Ok(decode_line(&line))
 }
 
-/// Converts a line to text without trailing white space. No bytes at all mean EOF.
+/// Converts a line to text without trailing white space. Returns `None` if `bytes` is empty, which
+/// means EOF.
 fn decode_line(bytes: &[u8]) -> Option<String> {
     (!bytes.is_empty()).then(|| String::from_utf8_lossy(bytes).trim_end().to_owned())
 }

@@ -1,9 +1,10 @@
-//! Protection against the kernel's OOM killer, which children inherit from the agent. See
-//! proc_pid_oom_score_adj(5).
+//! Removes the agent's protection against the kernel's OOM killer from child processes, which would
+//! otherwise inherit it. See proc_pid_oom_score_adj(5).
 
 use std::fs;
 
-/// Maximum number of processes to visit. A child that has just started has few descendants.
+/// Maximum number of processes whose OOM score is reset for one command. A child that has just
+/// started has few descendants.
 const VISITED_PROCESSES_MAX: usize = 64;
 
 /// Resets the OOM score adjustment of a child that has just started, and of its descendants, so

@@ -55,9 +55,11 @@ impl ProcessReaper {
     }
 }
 
-/// Reaps the exited children in a process group. Returns whether no child is left in it. No new
-/// child can appear afterwards: orphans are reparented to this process no later than when their
-/// parent is waited for.
+/// Reaps this process's exited children in a process group. Returns `true` if this process has no
+/// children left in the group.
+///
+/// That result is final. The kernel reparents orphans to this process no later than when their
+/// parent is waited for, so no new child can appear in the group.
 fn reap_group(group: Pid) -> bool {
     loop {
         match waitpgid(group, WaitOptions::NOHANG) {

@@ -13,7 +13,6 @@ use problem::printable::is_format_char;
 pub struct InvisibleChar {
     /// Position in the text, in characters from 1.
     pub position: usize,
-    /// The character.
     pub char: char,
 }
 

@@ -20,15 +20,16 @@ pub fn format_list(items: impl IntoIterator<Item: Display>) -> String {
     format_list_up_to(items, 8)
 }
 
-/// Like [`format_list`], but lists up to `named_max` items.
+/// Like [`format_list`], but lists up to `listed_max` items.
 pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, listed_max: usize) -> String {
     let (named, others) = split_off_excess(items, listed_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
 
-/// Returns the first `named_max` items, followed by an item "and N more" if there are others.
-/// Unlike [`format_list_up_to`], it does not join them, which suits items that are whole sentences.
+/// Returns the first `listed_max` items, followed by an item "and N more" if there are others.
+/// Unlike [`format_list_up_to`], this function does not join the items, so it suits items that are
+/// whole sentences.
 pub fn truncate_list(items: impl IntoIterator<Item: Display>, listed_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, listed_max);
     named.extend(others);

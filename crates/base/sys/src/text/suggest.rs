@@ -6,7 +6,8 @@
 
 use strsim::osa_distance as distance;
 
-/// Maximum length of a word to match, in characters; skips pathological values.
+/// Maximum length of a word that is compared with the known words, in characters. The limit keeps
+/// extremely long input from wasting time.
 pub const WORD_CHARS_MAX: usize = 40;
 /// Maximum edit distance: letters missing, superfluous, wrong or swapped.
 const EDIT_DISTANCE_MAX: usize = 2;
@@ -101,8 +102,8 @@ pub fn normalize(word: &str) -> String {
     kept.flat_map(char::to_lowercase).collect()
 }
 
-/// Whether `written` is a misspelling of `right`: at most one edit per five letters of `right`, and
-/// at most two.
+/// Whether `written` is a misspelling of `correct`. One edit is allowed per five letters of
+/// `correct`, up to two edits.
 pub fn is_typo(written: &str, correct: &str) -> bool {
     let allowed = EDIT_DISTANCE_MAX.min(correct.chars().count() / 5);
     // Check the cheap lower bound first. Speed matters, because at startup the agent compares every
@@ -110,8 +111,8 @@ pub fn is_typo(written: &str, correct: &str) -> bool {
     distance_lower_bound(written, correct) <= allowed && distance(written, correct) <= allowed
 }
 
-/// Lower bound of the edit distance: the number of letters that one word has and the other lacks.
-/// About 100 times faster than the exact distance.
+/// Returns a lower bound of the edit distance, by counting the letters that one word has and the
+/// other lacks. This is about 100 times faster than computing the exact distance.
 fn distance_lower_bound(written: &str, correct: &str) -> usize {
     let mut surplus = [0_i32; 256];
     written

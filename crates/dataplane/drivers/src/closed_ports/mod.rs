@@ -43,7 +43,8 @@ const DELAY_TO_SCAN_TIME_RATIO: u32 = 50;
 /// Maximum number of per-client counters kept between two reads of the counts. Beyond it,
 /// connections from further clients are counted as if they came from this host.
 const PER_CLIENT_COUNTERS_MAX: usize = 4096;
-/// SYNs from one address within this time are attributed to the same container.
+/// How long a client IP address is assumed to belong to the same container. SYNs from one address
+/// within this time are attributed to one client.
 const SAME_CLIENT_WINDOW: Duration = Duration::from_millis(100);
 
 /// Counter of refused connections.
@@ -134,9 +135,9 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
     }
 }
 
-/// Returns whether the port has got a route since the last scan, or the built-in proxy still
-/// listens there to respond with 503. In both cases a data plane counts the call, so this module
-/// must not.
+/// Returns whether a data plane handles connections to the port: either the port has gained a route
+/// since the last catalog scan, or the built-in proxy still listens there to respond with 503. That
+/// data plane counts the connection, so this module must not count it again.
 fn is_served(planes: &PlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin_status().unwrap_or_default();
@@ -170,8 +171,9 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
     let (mut ports, mut observed) = (BTreeMap::new(), 0);
     for (key, owner) in owners {
         let placement = view.routes.vacant.get(&key);
-        // Skip ports that a NAT rule redirects, as it rewrites the SYN before the raw socket sees
-        // it. Also skip ports that sidecar does not serve because a container has them.
+        // Skip ports that a NAT rule redirects, because the rule rewrites the SYN before the raw
+        // socket sees it. Also skip ports that sidecar does not serve because a container uses
+        // them.
         let is_diverted = placement.is_some_and(|placement| {
             matches!(
                 placement.preferred_interception(),

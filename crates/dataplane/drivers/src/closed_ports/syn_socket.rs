@@ -14,7 +14,8 @@ pub(super) const WATCHED_PORTS_MAX: usize = 256;
 /// Number of bytes to read from each packet: enough for the longest IPv4 header and the fixed part
 /// of the TCP header.
 const HEADER_BYTES: usize = 80;
-/// Offsets in a TCP header, and two of its flags (RFC 9293, 3.1).
+/// Byte offsets of two fields in a TCP header, followed by the bits of its SYN and ACK flags (RFC
+/// 9293, 3.1).
 const DESTINATION_PORT_OFFSET: usize = 2;
 const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 0x02;

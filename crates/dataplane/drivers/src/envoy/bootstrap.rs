@@ -14,7 +14,7 @@ const XDS_CLUSTER_NAME: &str = "sidecar";
 /// Parameters of the Envoy bootstrap file.
 #[derive(Debug, Clone)]
 pub struct Bootstrap {
-    /// Node ID of the Envoy; for display.
+    /// The node ID that Envoy reports to the xDS server. It is used only for display.
     pub node: String,
     /// Name of the sidecar gossip cluster; for display only.
     pub cluster_name: String,

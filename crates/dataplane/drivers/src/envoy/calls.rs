@@ -141,8 +141,9 @@ impl Stats {
             let [plain, grpc] = clusters.entry(port).or_default();
             plain.total += outcome.abandoned;
             plain.errors += outcome.abandoned;
-            // Take the maximum, not the sum: cluster and endpoint counters both include failed
-            // connects, but only the cluster counts requests that reach no endpoint.
+            // Both the cluster's and the endpoints' counters include failed connects, so a sum
+            // would count those twice. Take the larger value, since only the cluster counts
+            // requests that reach no endpoint.
             grpc.errors = grpc.errors.max(outcome.grpc_errors);
         }
         let mut calls = Vec::new();
@@ -175,9 +176,9 @@ impl Stats {
     }
 }
 
-/// Caps `cx_protocol_error` at the number of 2xx responses. It should count only responses whose
-/// body may have been cut off after successful headers, because other protocol errors already count
-/// as 5xx.
+/// Caps each cluster's `cx_protocol_error` count at its number of 2xx responses. The cap avoids
+/// double counting: the only protocol errors that matter here are those that cut off the body of a
+/// successful response, as all others already count as 5xx.
 fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     let mut limited = Vec::new();
     for (key, count) in &*counters {
@@ -219,7 +220,8 @@ fn call_unit_of(route: &Route) -> CallUnit {
 }
 
 impl Bucket {
-    /// Returns the bucket's midpoint. Envoy rounds times down, so a bucket is at least 1 ms wide.
+    /// Returns the midpoint of the bucket's range. Envoy rounds times down to whole milliseconds,
+    /// so every bucket is treated as at least 1 ms wide.
     fn midpoint(&self) -> Option<Duration> {
         let millis = self.lower_bound + self.width.max(1.0) / 2.0;
         Duration::try_from_secs_f64(millis / 1e3).ok()

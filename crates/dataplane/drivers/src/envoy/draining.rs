@@ -21,8 +21,8 @@ pub(super) struct DrainingEndpoints {
 static NO_ENDPOINTS: BTreeSet<Endpoint> = BTreeSet::new();
 
 impl DrainingEndpoints {
-    /// Applies a newer snapshot. Returns the services and ports with a changed set of draining
-    /// instances.
+    /// Updates the draining endpoints from a newer catalog snapshot. Returns each service and port
+    /// whose set of draining instances has changed.
     pub(super) fn update(&mut self, snapshot: &Arc<Snapshot>) -> BTreeSet<ServiceKey> {
         let older = self.seen.replace(snapshot.clone());
         let older = older.unwrap_or_else(|| Arc::new(Snapshot::empty("", "")));

@@ -154,8 +154,8 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
     Some(OutlierDetection {
         consecutive_5xx: uint32_value(wanted.consecutive_5xx),
         consecutive_gateway_failure: uint32_value(wanted.consecutive_gateway_failure),
-        // Set the enforcement to 100%. By default Envoy counts gateway failures, but never ejects
-        // an endpoint for them.
+        // Set the probability of ejection to 100%. By default Envoy counts gateway failures, but
+        // never ejects an endpoint for them.
         enforcing_consecutive_gateway_failure: uint32_value(
             wanted.consecutive_gateway_failure.and(Some(100)),
         ),
@@ -180,7 +180,7 @@ pub(super) fn load_assignment(
     name: &str,
     endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
 ) -> Vec<u8> {
-    // Omit weights if all are equal, as Go Sidecar does.
+    // Omit the weights if all endpoints have the same weight, as Go Sidecar does.
     let weights: HashSet<u32> = endpoints.values().map(|share| share.weight).collect();
     let weight =
         |share: &EndpointLbSettings| uint32_value((weights.len() > 1).then_some(share.weight));
@@ -216,8 +216,9 @@ pub(super) fn load_assignment(
     .encode_to_vec()
 }
 
-/// Which sidecar release's encoding an HTTP listener uses. Envoy closes a listener's connections
-/// when its configuration changes, so the agent can still produce each earlier encoding.
+/// The encoding of an HTTP listener, which differs between sidecar releases. Envoy closes a
+/// listener's connections when the listener's configuration changes. To avoid that after an
+/// upgrade, the agent can still produce each earlier encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerEncoding {
     Current,
@@ -291,8 +292,8 @@ fn connection_manager(
             timeout: Some(to_proto_duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
-            // 0 disables the route's idle timeout. The connection manager's timeout still limits
-            // the wait for request headers.
+            // A value of 0 disables the route's idle timeout. The connection manager's own timeout
+            // still limits the wait for request headers.
             idle_timeout: (encoding != ListenerEncoding::V0_3)
                 .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),

@@ -62,8 +62,8 @@ pub struct Settings {
     pub port: u16,
     /// IP address to which Envoy binds its service listeners.
     pub bind: IpAddr,
-    /// If set, each endpoint uses the address that this resolver returns for its host name, instead
-    /// of the address in its catalog record.
+    /// Resolver for the endpoints' host names. If it is set, Envoy gets each endpoint's resolved
+    /// address instead of the address in the endpoint's catalog record.
     pub hostnames: Option<Resolver>,
     /// Path of the file with per-service Envoy settings (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
@@ -183,9 +183,9 @@ impl Plane for EnvoyPlane {
         if self.published.is_none() {
             self.reload_settings_if_changed().await;
         }
-        // If Envoy is not the main data plane, no ports are reserved for the built-in proxy, so
-        // Envoy gets all of them. Endpoints behind tunnels are left out, as Envoy cannot reach
-        // them.
+        // If Envoy is not the main data plane, it gets the routes of all ports, because none are
+        // set aside for the built-in proxy. Endpoints behind tunnels are left out, as Envoy cannot
+        // reach them.
         let routes = &match self.is_main_plane {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),

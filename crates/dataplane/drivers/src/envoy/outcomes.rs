@@ -42,8 +42,8 @@ pub(super) struct CallOutcomes {
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
-/// Failed calls to one ServicePort that only Envoy's per-endpoint counters show, not its cluster
-/// statistics.
+/// Numbers of failed calls to one ServicePort that are derived from Envoy's per-endpoint counters,
+/// because its cluster statistics do not show these failures.
 #[derive(Debug, Default)]
 pub(super) struct PortErrorCounts {
     pub(super) abandoned: u64,

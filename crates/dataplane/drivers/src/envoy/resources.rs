@@ -43,7 +43,7 @@ use routes::{Endpoint, PortPlacement, Route, Routes};
 /// to compare all resources.
 const CHANGE_HISTORY_MAX: usize = 64;
 
-/// Type of resource, in the order in which new ones are sent.
+/// Type of an xDS resource. The variants are in the order in which new resources are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ResourceType {
     /// Envoy's `Cluster`: how to connect to a service's instances.
@@ -100,8 +100,8 @@ pub struct Resource {
     pub version: String,
     /// The serialised protobuf message, without its type URL.
     pub encoded: Vec<u8>,
-    /// Legacy encodings of this resource from earlier releases, where they differ. An Envoy that
-    /// already has one of them keeps it.
+    /// The encodings that earlier sidecar releases produced for this resource, where they differ
+    /// from the current encoding. An Envoy that already has one of these encodings keeps it.
     legacy: Vec<(ListenerEncoding, Arc<Self>)>,
 }
 
@@ -129,7 +129,8 @@ impl Resource {
         self
     }
 
-    /// Returns this resource as it is encoded in `form`.
+    /// Returns the variant of this resource that uses `encoding`, or this resource itself if it has
+    /// no such variant.
     pub(super) fn in_encoding(self: &Arc<Self>, encoding: ListenerEncoding) -> &Arc<Self> {
         let former = self.legacy.iter().find(|(other, _)| *other == encoding);
         former.map_or(self, |(_, resource)| resource)
@@ -372,7 +373,8 @@ impl ResourceBuilder {
         }
     }
 
-    /// Decides which resources a service has at a port. Returns them with its endpoints.
+    /// Decides which xDS resources should exist for one service at one port. Also returns the
+    /// service's endpoints at that port.
     fn resource_set(
         &self,
         key: &ServiceKey,
@@ -452,9 +454,10 @@ impl ResourceBuilder {
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 
-    /// Returns the Envoy endpoints for a port that has moved to the built-in proxy: just that
-    /// proxy. Requests on Envoy's remaining connections are forwarded there. Empty in `tcp` mode,
-    /// since an existing TCP connection never picks another endpoint.
+    /// Returns the Envoy endpoints for a port that has moved to the built-in proxy. The only
+    /// endpoint is the built-in proxy, so that Envoy forwards requests on its remaining connections
+    /// there. In `tcp` mode there are no endpoints, since an existing TCP connection never picks
+    /// another one.
     fn builtin_proxy_endpoints(
         &self,
         port: u16,

@@ -46,8 +46,8 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Capacity of the response queue. At most one response per resource type is outstanding, so it
 /// never fills up.
 const RESPONSE_QUEUE_CAPACITY: usize = 8;
-/// HTTP/2 keepalive, to detect vanished peers: time without traffic before a ping, and timeout for
-/// its answer.
+/// Idle time after which the server sends an HTTP/2 ping to detect a vanished Envoy. `PING_TIMEOUT`
+/// is how long it waits for the answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -60,7 +60,7 @@ pub(super) type ResourcesReceiver = watch::Receiver<Option<Arc<Resources>>>;
 pub(super) struct XdsServer {
     pub(super) address: SocketAddr,
     pub(super) status: Arc<SharedStatus>,
-    /// Reason why the port is not open.
+    /// Why the xDS port could not be opened; `None` if there was no failure.
     pub(super) problem: Option<Problem>,
     node: String,
     resources_tx: watch::Sender<Option<Arc<Resources>>>,
@@ -115,7 +115,8 @@ impl XdsServer {
         self.task = Some(AbortOnDropHandle::new(sys::task::spawn(server)));
     }
 
-    /// Publishes `resources`, built from version `routes` of the routes, to all xDS streams.
+    /// Publishes `resources` to all xDS streams. `routes_version` is the version of the routes from
+    /// which they were built.
     pub(super) fn publish(&self, routes_version: u64, resources: &Resources) {
         if self.status.set_latest_versions(routes_version, resources) {
             debug!(number = resources.number, "resources for Envoy");

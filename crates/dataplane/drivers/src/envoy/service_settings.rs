@@ -17,7 +17,7 @@ use sys::{
     text::invisible,
 };
 
-/// Maximum size of the file, in bytes.
+/// Maximum size of the per-service settings file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Wildcard key: its settings apply to all services that are not listed.
 const ALL_SERVICES_KEY: &str = "*";

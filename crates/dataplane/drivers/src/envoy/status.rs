@@ -21,7 +21,7 @@ use super::{
     subscription::{Protocol, Rejection, Subscription},
 };
 
-/// Maximum number of rejected resources in the status.
+/// Maximum number of rejected xDS resources that the status lists.
 const REJECTED_RESOURCES_MAX: usize = 1024;
 
 /// The xDS server's status, shared with the tasks of all its streams, which update it.
@@ -35,7 +35,8 @@ pub(super) struct SharedStatus {
 #[derive(Debug, Default)]
 struct XdsServerState {
     status: EnvoyStatus,
-    /// Versions of the newest routes, and of the resources built from them.
+    /// The version number of the newest routes, and the version number of the xDS resources built
+    /// from them.
     newest: Option<(u64, u64)>,
     streams: BTreeMap<u64, StreamState>,
     /// The latest routes version that all connected Envoys have applied, with the ports that they
@@ -47,7 +48,7 @@ struct XdsServerState {
 #[derive(Debug, Default)]
 struct StreamState {
     status: StreamStatus,
-    /// Version of the resources that the client has fully acknowledged or rejected.
+    /// The resources version for which the client has acknowledged or rejected every change.
     settled_at: Option<u64>,
     rejected: Vec<Rejection>,
 }
@@ -112,8 +113,8 @@ impl SharedStatus {
         content.status.trouble = at.err();
     }
 
-    /// Stores the number of resources of each type in the status, and notes there that the agent
-    /// has computed its first routes.
+    /// Stores the number of resources of each type in the status. Also records in the status that
+    /// the agent has computed its first routes.
     pub(super) fn set_resource_counts(&self, count: impl Fn(ResourceType) -> usize) {
         let status = &mut self.lock().status;
         status.routing = true;
@@ -125,8 +126,8 @@ impl SharedStatus {
         !self.lock().streams.is_empty()
     }
 
-    /// Records the newest routes, and the resources built from them. Returns whether the resources
-    /// changed.
+    /// Records the version numbers of the newest routes and of the resources built from them.
+    /// Returns whether the resources changed.
     pub(super) fn set_latest_versions(&self, routes_version: u64, resources: &Resources) -> bool {
         let before = self
             .lock()
@@ -172,7 +173,7 @@ impl SharedStatus {
         }
     }
 
-    /// Increments one of the counters by resource type.
+    /// Increments the count for resource type `kind` in the status counter that `counter` selects.
     pub(super) fn increment_counter(
         &self,
         kind: ResourceType,

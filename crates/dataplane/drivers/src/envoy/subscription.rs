@@ -40,9 +40,11 @@ use super::{
 const CURRENT_ENCODING_SUFFIX: &str = "-2";
 /// Length of a version hash, without [`CURRENT_ENCODING_SUFFIX`].
 const VERSION_HASH_DIGITS: usize = 16;
-/// Maximum length of an Envoy's error message, in bytes.
+/// Maximum length, in bytes, of the error message in a NACK from Envoy. Longer messages are
+/// truncated.
 const NACK_MESSAGE_BYTES_MAX: usize = 1024;
-/// Maximum time that a change waits for its dependencies.
+/// Maximum time that a change is held back until the client acknowledges the resources that the
+/// change depends on.
 pub const DEPENDENCY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Variant of the xDS protocol.
@@ -146,8 +148,9 @@ impl Subscription {
         self.kinds.iter().all(has_nothing_outstanding)
     }
 
-    /// Returns the [`Resources::number`] that the client has fully accepted or rejected; `None`
-    /// while changes are outstanding, or before it has subscribed.
+    /// Returns the [`Resources::number`] of the current resources if the client has accepted or
+    /// rejected all of them. Returns `None` while changes are outstanding, or before the client has
+    /// subscribed.
     pub fn answered_resources_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
@@ -156,7 +159,8 @@ impl Subscription {
         (is_complete && self.has_nothing_outstanding()).then_some(resources.number)
     }
 
-    /// Returns the number of resource names of this type for which the client's state is known.
+    /// Returns for how many resources of this type the agent knows the client's state: either the
+    /// version that the client has, or that it has none.
     pub fn client_resource_count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
@@ -201,7 +205,8 @@ impl Subscription {
             match &request.error {
                 None => {
                     let freed = state.record_ack(changes);
-                    // Listeners that depend on a formerly rejected resource can be sent now.
+                    // The listeners that depend on a formerly rejected resource are no longer
+                    // blocked, so mark them for sending.
                     self.kinds[ResourceType::Listener.index()]
                         .dirty
                         .extend(freed);
@@ -250,10 +255,10 @@ impl Subscription {
             if changes.is_empty() && !state.awaits_response {
                 return None;
             }
-            // Hold back the first response while some resources still wait for dependencies,
-            // because a starting Envoy takes the first response for the complete set. In the
-            // state-of-the-world protocol, an Envoy that has resources from an earlier stream would
-            // also delete the omitted ones.
+            // Hold back the first response while some resources still wait for their dependencies,
+            // because a starting Envoy treats the first response as the complete set of resources.
+            // There is a second reason in the state-of-the-world protocol: an Envoy that has
+            // resources from an earlier stream would delete those that the response omits.
             if !state.has_sent_response && state.client.is_empty() && some_wait {
                 state
                     .dirty
@@ -303,8 +308,10 @@ impl Subscription {
     }
 
     /// Returns the changes that may be sent now, and whether other changes still wait for their
-    /// dependencies. `trial` is a subset of a rejected response that is being retried. If it is
-    /// set, only the resources in it are considered, plus all removals.
+    /// dependencies.
+    ///
+    /// `retry_batch` is a subset of a rejected response that is being retried. If it is set, only
+    /// the resources in that batch and all removals are considered.
     fn sendable_changes(
         &mut self,
         kind: ResourceType,
@@ -386,7 +393,7 @@ impl Subscription {
             }
         }
         if kind == ResourceType::Listener && !pending_listener_ports.is_empty() {
-            // Keep the old listener until its successor on the same port can be sent.
+            // Delay the removal of a listener until the new listener on the same port can be sent.
             due.retain(|(name, resource)| {
                 let stays = resource.is_none()
                     && port_of(name).is_some_and(|port| pending_listener_ports.contains(&port));
@@ -431,8 +438,8 @@ impl Subscription {
             return SendDecision::Blocked;
         }
         let is_ready = |name: &str| clusters.client_surely_has(name) && endpoints.client_has(name);
-        // A rejected gRPC cluster does not block the listener: the listener only waits, and is sent
-        // after `DEPENDENCY_WAIT_MAX`.
+        // If the client has rejected the gRPC cluster, the listener is not blocked for good. It is
+        // sent anyway once it has waited for `DEPENDENCY_WAIT_MAX`.
         let grpc = grpc_cluster_of(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
@@ -525,9 +532,10 @@ fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
 }
 
-/// Returns the encoding for listeners that the client is not known to have. A state-of-the-world
-/// client whose first reported version is a hash without suffix was configured by sidecar 0.6.0 or
-/// earlier, and gets a legacy encoding.
+/// Returns the encoding for listeners that the client is not known to have already.
+///
+/// If a state-of-the-world client first reported a version hash without a suffix, sidecar 0.6.0 or
+/// earlier configured it, so it gets a legacy encoding. All other clients get the current encoding.
 fn default_encoding(state: &ResourceTypeState) -> ListenerEncoding {
     match state.first_version.len() {
         VERSION_HASH_DIGITS => ListenerEncoding::V0_4,

@@ -124,8 +124,8 @@ impl Counters for AdminClient {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
             let stats = stats?;
-            // Tolerate a failure of `/clusters`: it is far larger than `/stats`, which is useful on
-            // its own.
+            // Carry on if `/clusters` could not be read. That response is far larger than the one
+            // of `/stats`, and the statistics are useful even without it.
             let endpoints = clusters.ok().map(|clusters| clusters.counts_by_endpoint());
             let outcomes = endpoints.map(|endpoints| {
                 lock(&self.last_endpoints).take_outcomes(endpoints, reading.routes)

@@ -34,7 +34,8 @@ pub(super) struct CallTracker {
     read_at: Instant,
     /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
-    /// The last counters, keyed by backend name, or by frontend name if the port has no backend.
+    /// The counters from the last reading, keyed by backend name. A port without a backend is keyed
+    /// by the name of its frontend.
     proxies: HashMap<String, ProxyCounts>,
     /// Calls not yet returned by [`CallTracker::take`], by service.
     untaken: BTreeMap<String, SourceCallCounts>,
@@ -73,8 +74,9 @@ impl CallStats {
         let (total, broken) = match (row.text("svname"), row.text("mode")) {
             ("FRONTEND", "http") => (row.number("req_tot"), 0),
             ("BACKEND", "http") => {
-                // Count server aborts only for 2xx and 3xx responses: closing a WebSocket is not an
-                // error, and a 5xx response is already counted as one.
+                // Count no more server aborts than there were 2xx and 3xx responses. Other aborts
+                // must not count: closing a WebSocket is not an error, and a 5xx response is
+                // already counted as an error.
                 let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
                 let cut_off = row.number("srv_abrt").min(successful);
                 // Count `hrsp_other` as failures: a request gets no status at all if its client
@@ -131,8 +133,8 @@ impl ProxyCounts {
             .saturating_sub(sent_4xx)
             .min(all.client_aborts);
         let errors = all.status_5xx + all.other_failures + given_up;
-        // A server's counters may count one failure twice, so assign no more errors than the
-        // backend has.
+        // A server's counters may count one failure twice. So limit the errors that are attributed
+        // to the servers to the backend's total.
         let mut unassigned = errors.saturating_sub(sent_5xx);
         for (instance, server) in servers {
             let failed = unassigned.min(server.other_failures + server.client_aborts.min(given_up));
@@ -182,9 +184,9 @@ impl CallTracker {
         is_partial: bool,
     ) {
         let is_same = self.is_same_process(process);
-        // If this is another process than last time, report its counts only if it started after the
-        // last reading. The counts of an older process, such as a replaced one that still responds,
-        // may be arbitrarily old.
+        // If these counters come from a different HAProxy process than the last reading, report
+        // them only if that process started after the last reading. An older process, such as a
+        // replaced one that still responds, may have counted its calls arbitrarily long ago.
         let is_recent = is_same || process.1 <= self.read_at.elapsed();
         (self.process, self.read_at) = (Some(process), began);
         if !is_same {

@@ -7,11 +7,11 @@ use rustix::process::{Pid, Resource, getrlimit};
 
 /// The `maxconn` value that lets HAProxy accept as many connections as its descriptor limit allows.
 pub(super) const MAXCONN_AUTOMATIC: u64 = 0;
-/// Descriptors that HAProxy needs besides those of listeners and connections: a fixed number, and a
-/// number per thread.
+/// Fixed number of file descriptors that HAProxy needs besides those for listeners and connections.
+/// It also needs `DESCRIPTORS_PER_THREAD` for each thread.
 const DESCRIPTORS_RESERVED: u64 = 256;
 const DESCRIPTORS_PER_THREAD: u64 = 3;
-/// Maximum number of threads of HAProxy, and of thread groups.
+/// The most threads that HAProxy supports. `THREAD_GROUPS_MAX` is its limit for thread groups.
 const THREADS_MAX: u64 = 1024;
 const THREAD_GROUPS_MAX: u64 = 32;
 /// Largest number of threads that every HAProxy version keeps in a single thread group. With more
@@ -37,9 +37,9 @@ pub(super) struct ProcessLimits {
 }
 
 impl ProcessLimits {
-    /// Returns the limits that the next HAProxy worker will have. If a `master` is running, its
-    /// descriptor limit applies, because a reload keeps it. Otherwise HAProxy will inherit this
-    /// agent's limit.
+    /// Returns the limits that the next HAProxy worker will have. If a `master` process is running,
+    /// the worker gets the master's descriptor limit, because a reload does not change it.
+    /// Otherwise HAProxy will inherit this agent's limit.
     pub(super) fn for_master(master: Option<Pid>) -> Self {
         let own = || getrlimit(Resource::Nofile).maximum;
         let descriptors = master.and_then(descriptor_limit_of).or_else(own);
@@ -56,13 +56,13 @@ impl ProcessLimits {
         }
     }
 
-    /// Returns `maxconn` and thread settings with which HAProxy can start with this number of
-    /// `ports`. `connections` is the preferred `maxconn`.
+    /// Returns `maxconn` and thread settings with which HAProxy can start while listening on
+    /// `ports` ports. `connections` is the preferred `maxconn`.
     ///
-    /// HAProxy refuses to start if its descriptor limit is too low for its `maxconn`. It opens
-    /// every port once per thread group, and the agent cannot know the number of threads and
-    /// groups: they depend on HAProxy's version and on the operator's settings. So `maxconn` is set
-    /// only if it fits in the worst case.
+    /// HAProxy refuses to start if its file descriptor limit is too low for its `maxconn` and its
+    /// listeners. It opens every port once per thread group. The agent cannot know the number of
+    /// threads and groups, which depend on HAProxy's version and on the operator's settings. So an
+    /// explicit `maxconn` is set only if the descriptors suffice even in the worst case.
     pub(super) fn capacity(self, ports: u64, connections: u64) -> ConnectionCapacity {
         let needed = |threads: u64| {
             ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads

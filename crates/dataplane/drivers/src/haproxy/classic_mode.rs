@@ -34,7 +34,8 @@ use super::{
     template::{self, TemplateSettings},
 };
 
-/// The built-in template's `maxconn`, and the number of ports that it opens for statistics.
+/// The `maxconn` that the built-in template prefers. `STATS_PORT_COUNT` is the number of ports that
+/// the template opens for HAProxy's statistics page.
 const CONNECTIONS_MAX: u64 = 4096;
 const STATS_PORT_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.

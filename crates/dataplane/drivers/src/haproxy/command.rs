@@ -12,12 +12,13 @@ use super::{HaproxyMode, error::HaproxyError, process::HaproxyProcess};
 
 /// Timeout for a command. A configuration of ten thousand servers loads in a few seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shells to try: the one that Go Sidecar uses, then the one that every system has.
+/// Shells for configured commands, in order of preference: bash, as in Go Sidecar, and then `sh`,
+/// which every system has.
 const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
 /// Timeout for `haproxy -v`. The configured binary may be a wrapper script that does not support
 /// that option, and so does not exit.
 const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of HAProxy's messages in an error, in characters.
+/// Maximum number of characters of HAProxy's output that an error message quotes.
 const FAILURE_REASON_CHARS_MAX: usize = 400;
 /// File that receives the daemon's output in runtime mode.
 const LOG_FILE: &str = "haproxy.log";

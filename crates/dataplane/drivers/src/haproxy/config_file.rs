@@ -26,7 +26,8 @@ pub(super) struct ConfigFile {
 }
 
 impl ConfigFile {
-    /// Creates the paths for the file at `path`, after resolving symbolic links.
+    /// Derives the draft and backup paths for the configuration file at `path`, after resolving
+    /// symbolic links.
     pub(super) fn new(path: &Path) -> Self {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let beside = |suffix: &str| {
@@ -63,8 +64,8 @@ impl ConfigFile {
             let mut draft = DraftFile::create(self.draft_path.clone(), DEFAULT_FILE_MODE)?;
             if let Ok(metadata) = fs::metadata(&self.path) {
                 draft.set_permissions(metadata.permissions())?;
-                // Only root may change the owner. Otherwise the new file belongs to the agent's
-                // user.
+                // Only root may change a file's owner. If this fails, the new file simply belongs
+                // to the agent's user.
                 let _ = draft.copy_owner(&metadata);
             }
             draft.write(text.as_bytes())?;

@@ -24,8 +24,8 @@ use proxy::{
     traffic::Traffic,
 };
 
-/// Timeout for a regular reading of the counters. The next constant is the shorter timeout for the
-/// reading just before a reload, which has to wait for it.
+/// Timeout for a regular reading of HAProxy's counters. The reading just before a reload uses the
+/// shorter `PRE_RELOAD_READ_TIMEOUT`, because it delays the reload.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PRE_RELOAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
@@ -87,8 +87,8 @@ impl HaproxyCounters {
         }
     }
 
-    /// Reads and keeps the call counts of the HAProxy process that a reload is about to replace.
-    /// Does nothing if call counts have never been requested.
+    /// Reads and keeps the call counts of the HAProxy process that a reload is about to replace, so
+    /// that they are not lost. Does nothing if the agent has never been asked for call counts.
     pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
             let tracker = &mut *self.call_tracker.lock().await;

@@ -13,8 +13,8 @@ use super::socket::SocketError;
 /// Reason why HAProxy does not serve the desired state. The agent retries after each of them.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HaproxyError {
-    /// Another agent controls this HAProxy, which is left unchanged. This agent takes over when the
-    /// other one exits.
+    /// Another agent controls this HAProxy, so this agent leaves it unchanged. This agent takes
+    /// over when the other agent exits.
     #[error("another agent controls the HAProxy of {0}")]
     Locked(String),
     /// The runtime directory cannot be used.

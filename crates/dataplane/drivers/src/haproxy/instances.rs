@@ -28,7 +28,8 @@ use routes::Routes;
 pub(super) struct TemplateCatalog {
     /// Services by name, each with at least one instance.
     pub(super) services: BTreeMap<String, TemplateService>,
-    /// Sanitized name of the service that owns each ServicePort without a healthy instance.
+    /// Maps each ServicePort that has no healthy instance to the sanitized name of the service that
+    /// owns the port.
     pub(super) vacant: BTreeMap<u16, String>,
     /// Live instances that have ports but are hidden from templates.
     pub(super) omitted: Vec<OmittedInstance>,
@@ -109,8 +110,8 @@ impl fmt::Display for OmissionReason {
 struct RoutedInstance {
     /// The first address for each ServicePort.
     addresses: BTreeMap<u16, SocketAddr>,
-    /// Weight at the first port where the instance gets requests; `None` if it is only a reserve
-    /// for failover.
+    /// The instance's weight in the first route that sends it requests; `None` if it is only a
+    /// failover instance.
     weight: Option<u8>,
 }
 

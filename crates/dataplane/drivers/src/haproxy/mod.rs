@@ -53,10 +53,12 @@ use proxy::is_own_listener;
 pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
 use routes::{Endpoint, Routes};
 
-/// Returns the routes without the ports at which HAProxy must not listen, and without instances
-/// whose address is HAProxy's own listener (the bind address and ServicePort). HAProxy would
-/// connect to itself until it ran out of connections. A route that is left without instances is
-/// removed.
+/// Returns the routes that HAProxy can serve. Two things are removed:
+/// - ports on which HAProxy must not listen;
+/// - instances whose address is HAProxy's own listener (the bind address and ServicePort), because
+///   HAProxy would connect to itself until it ran out of connections.
+///
+/// A route that is left without instances is removed too.
 fn servable_routes(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {

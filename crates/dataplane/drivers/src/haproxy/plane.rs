@@ -26,8 +26,8 @@ const SYSLOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. It is long because each attempt
 /// runs external commands.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Time for HAProxy's connections to drain when its container stops, the same as for the built-in
-/// proxy.
+/// How long HAProxy's connections may take to finish when its container stops. The built-in proxy
+/// uses the same limit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -155,10 +155,10 @@ impl Plane for HaproxyPlane {
 
     async fn shut_down(self, leaving: bool) {
         let process = &self.haproxy.process;
-        // If the agent is PID 1 of a container, its exit kills HAProxy, so let HAProxy drain first.
-        // That is unnecessary if a supervisor is PID 1, as HAProxy then outlives the agent. It is
-        // also skipped with a custom reload command, which may have started HAProxy outside this
-        // container.
+        // If the agent is PID 1 of a container, the agent's exit kills HAProxy, so let HAProxy
+        // drain first. If a supervisor is PID 1, HAProxy outlives the agent and need not drain.
+        // With a custom reload command, HAProxy is not drained either, because the command may have
+        // started it outside this container.
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
@@ -190,8 +190,9 @@ impl Plane for HaproxyPlane {
         let mut schedule = CheckSchedule::default();
         if let ModeDriver::Classic(_) = self.mode {
             schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
-            // In classic mode HAProxy keeps running without an agent, so do not remove this host's
-            // instances when the agent leaves.
+            // In classic mode HAProxy keeps serving after the agent has exited. So stop applying
+            // route updates once the agent starts to leave the cluster, as they would remove this
+            // host's instances from HAProxy.
             schedule.runs_while_leaving = false;
         }
         schedule

@@ -13,7 +13,7 @@ use tokio::{
 
 /// Timeout for connecting to HAProxy's socket, and for receiving a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of a response, in bytes: about 100,000 servers.
+/// Maximum length of a response from HAProxy, in bytes. It is enough to list about 100,000 servers.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Prompt at the end of a response in an interactive session.
 const PROMPT: &[u8] = b"\n> ";

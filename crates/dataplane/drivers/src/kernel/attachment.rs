@@ -173,8 +173,8 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Returns a warning if an earlier agent seems to have left programs that this process cannot see,
-/// as in a container without the host's BPF file system.
+/// Returns a warning if an earlier agent seems to have left BPF programs attached that this process
+/// cannot see. That happens in a container that does not mount the host's BPF file system.
 pub fn leftover_programs_warning(gossip_port: u16) -> Option<Problem> {
     if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC)
         || !masquerade::table_exists(gossip_port)
@@ -227,7 +227,8 @@ fn version_directories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<
 
 fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
     for (name, program) in load_programs(bind, Some(directory))?.programs_mut() {
-        // `Single` just means no flags here: BPF links always attach alongside other programs.
+        // Despite its name, `Single` only means that no flags are passed. A BPF link is always
+        // attached alongside the cgroup's other programs.
         let mode = CgroupAttachMode::Single;
         let link = if let Program::CgroupSock(program) = program {
             let link = program.attach(group, mode)?;
@@ -284,7 +285,7 @@ fn pin_base_directory(gossip_port: u16) -> io::Result<PathBuf> {
     Ok(Path::new(BPF_FS_PATH).join(format!("sidecar-{number}-{gossip_port}")))
 }
 
-/// Mounts the BPF file system where the service manager has not done that.
+/// Mounts the BPF file system if it is not mounted yet. Usually the service manager has mounted it.
 fn mount_bpffs_if_missing() -> Result<(), KernelError> {
     let path = Path::new(BPF_FS_PATH);
     if has_filesystem_type(path, BPF_FS_MAGIC) {

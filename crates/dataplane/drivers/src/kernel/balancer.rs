@@ -59,11 +59,13 @@ struct KernelService {
 }
 
 impl Balancer {
-    /// Attaches the programs, and takes over the endpoints and connections of an earlier agent, or
-    /// those in the `sockets` map of a removed attachment. Blocks for some milliseconds.
+    /// Attaches the BPF programs, and takes over existing endpoints and connections. These come
+    /// from an earlier agent, or from `sockets`, the socket map of an attachment that another
+    /// process removed. Blocks for some milliseconds.
     ///
     /// # Errors
-    /// The first missing requirement.
+    ///
+    /// Returns the first requirement of the kernel data plane that is not met.
     pub(super) fn new(
         settings: Settings,
         sockets: Option<&MapData>,
@@ -227,9 +229,9 @@ impl Balancer {
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.local_addresses.contains(&ip) {
-                // The endpoint has one of this host's addresses, but inside a container that
-                // address may belong to the container. The BPF programs can detect that only for
-                // TCP, so redirect UDP only for clients on the host.
+                // The endpoint's IP address belongs to this host, but inside a container the same
+                // address may refer to the container itself. The BPF programs can detect that case
+                // only for TCP. So redirect UDP only for clients in the host's network namespace.
                 port.0 == Protocol::Udp
             } else {
                 endpoint.hostname == hostname && is_behind_bridge(ip)

@@ -52,8 +52,9 @@ struct CounterReader {
 }
 
 impl CallCounters {
-    /// Opens the maps that are pinned in `directory`. Their existing counts may be arbitrarily old,
-    /// so they only set the baseline.
+    /// Opens the counter maps that are pinned in `directory`. The counts already in them may be
+    /// arbitrarily old, so they are not reported, and only serve as the baseline for the next
+    /// reading.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut reader = CounterReader {
             maps: [

@@ -39,7 +39,8 @@ const INET_DIAG_SK_BPF_STORAGES: u16 = 20;
 const SK_DIAG_BPF_STORAGE: u16 = 1;
 const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
 
-/// Whether the kernel has `CONFIG_INET_DIAG_DESTROY`. Closes a socket of this process to find out.
+/// Whether the kernel can close other processes' sockets (`CONFIG_INET_DIAG_DESTROY`). Finds out by
+/// trying it on a socket of this process.
 pub(super) fn can_destroy_sockets() -> bool {
     let close_own = || {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -48,8 +49,8 @@ pub(super) fn can_destroy_sockets() -> bool {
     !is_unsupported(&close_own())
 }
 
-/// Whether the outcome shows that the kernel cannot destroy sockets. `NotFound` counts too, as a
-/// kernel without `CONFIG_INET_DIAG` finds no socket.
+/// Whether the result of a `SOCK_DESTROY` request shows that the kernel does not support it.
+/// `NotFound` shows that too, because a kernel without `CONFIG_INET_DIAG` finds no socket at all.
 fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
     use io::ErrorKind::{NotFound, Unsupported};
     matches!(outcome, Err(NetlinkError::Refused(error)) if matches!(error.kind(), Unsupported | NotFound))
@@ -111,11 +112,11 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
     outcome
 }
 
-/// Family and identity of a socket.
+/// A socket's address family and its `inet_diag_sockid`, which together identify it to the kernel.
 type SocketIdentity = (u8, SocketId);
 
-/// Calls `take` for each socket in this network namespace that the BPF programs have redirected,
-/// with the endpoint that it is connected to.
+/// Calls `on_socket` for each socket in this network namespace that the BPF programs have
+/// redirected. It passes the endpoint that the socket is connected to, and the socket's identity.
 fn list_redirected_sockets(
     sockets: &MapData,
     mut on_socket: impl FnMut(ServiceEndpoint, SocketIdentity),

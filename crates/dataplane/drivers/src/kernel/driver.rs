@@ -26,8 +26,9 @@ use routes::View;
 
 /// Interval between counter reads.
 const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
-/// Retry delay after the kernel has rejected the BPF programs. Other reasons for a failed attach
-/// are cheap to test, so they are retried at every periodic check.
+/// Delay before loading the BPF programs again after the kernel has rejected them. If attaching
+/// failed for any other reason, it is retried at every periodic check, because those reasons are
+/// cheap to test.
 const BPF_LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The kernel data plane.
@@ -222,8 +223,9 @@ impl Plane for KernelPlane {
         Some(self.balancer.as_ref()?.calls.clone())
     }
 
-    /// Returns a schedule that stops applying updates once this host starts to leave the cluster.
-    /// Leaving is no reason to close open connections.
+    /// Returns a schedule that stops applying route updates once this host starts to leave the
+    /// cluster. Those updates remove the host's instances, and applying them would needlessly close
+    /// open connections.
     fn schedule(&self) -> CheckSchedule {
         CheckSchedule {
             runs_while_leaving: false,

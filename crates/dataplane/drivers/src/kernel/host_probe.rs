@@ -1,6 +1,9 @@
-//! Probes hosts whose agent is gone. Their instances may still be running, as no agent has reported
-//! them stopped. Connections to them are closed only if the host is down: a running host accepts or
-//! refuses connections to its gossip port.
+//! Checks whether hosts whose agent is gone are still up.
+//!
+//! The instances on such a host may still be running, as no agent has reported them stopped. So
+//! connections to them are closed only if the host itself is down. The probe connects to the host's
+//! gossip port: a running host accepts or refuses the connection, and a host that is down does not
+//! answer.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -8,7 +11,8 @@ use futures_util::future::join_all;
 
 use proxy::lost_host_signs::is_host_silent;
 
-/// Probe timeout. It allows for two lost packets, which cost 3 s.
+/// Timeout for probing a host. It leaves time for two lost SYN packets, whose retransmissions take
+/// 3 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns the hosts that do not respond to a probe of their gossip port.

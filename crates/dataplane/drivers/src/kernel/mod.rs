@@ -60,7 +60,8 @@ pub use proxy::plane::status::kernel::{
 pub struct Settings {
     /// The bind address: the IP address at which clients on this host reach services.
     pub bind: IpAddr,
-    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    /// The agent's gossip port. It also serves as an ID that tells apart several agents in one
+    /// network namespace.
     pub gossip_port: u16,
     /// The agent's own ports, whose connections are never redirected.
     pub reserved_ports: Vec<u16>,

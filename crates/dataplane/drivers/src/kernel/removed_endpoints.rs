@@ -19,8 +19,8 @@ use routes::PortKey;
 const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 /// Maximum number of dead endpoints that are remembered. The oldest is evicted first.
 const DEAD_ENDPOINTS_MAX: usize = 8192;
-/// How many times the connections to a dead endpoint are closed. The second round catches
-/// connections that were still being opened when the endpoint died.
+/// Number of passes that close the connections to a dead endpoint. The second pass catches
+/// connections that were still being opened during the first.
 const CONNECTION_CLOSE_PASSES: u8 = 2;
 
 /// Identifies an endpoint: the protocol and ServicePort of its route, and its address.
@@ -35,7 +35,8 @@ pub struct RemovedEndpoints {
     lingering: BTreeMap<ServiceEndpoint, InstanceKey>,
     /// Dead endpoints, with the time of their death.
     dead: BTreeMap<ServiceEndpoint, Instant>,
-    /// Dead endpoints whose connections still have to be closed, with the number of rounds left.
+    /// Dead endpoints whose connections still have to be closed, each with its number of remaining
+    /// close passes.
     closings: HashMap<ServiceEndpoint, u8>,
     /// For endpoints on this host: maps the local IP address that routes use to the host's
     /// advertised address, which the catalog uses. Entries are never removed, as connections
@@ -44,7 +45,8 @@ pub struct RemovedEndpoints {
 }
 
 impl RemovedEndpoints {
-    /// Records the local addresses that endpoints use in place of this host's advertised address.
+    /// Records which local IP addresses the routes use for endpoints on this host, where the
+    /// catalog uses the host's advertised address.
     pub(super) fn record_local_addresses(&mut self, host: &LocalHost) {
         let local = host
             .local_ports
@@ -54,16 +56,16 @@ impl RemovedEndpoints {
             .extend(local.filter_map(|ip| Some((*ip, host.address?))));
     }
 
-    /// Returns the addresses under which an endpoint may appear in the catalog: its own, and the
-    /// advertised one.
+    /// Returns the addresses under which an endpoint may appear in the catalog: `address` itself
+    /// and, for an endpoint on this host, the same port at the host's advertised IP address.
     fn catalog_addresses(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
         let advertised = self.advertised.get(&address.ip());
         let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
     }
 
-    /// Adds an endpoint that has left its route. It lingers until [`Self::mark_dead_endpoints`] finds that
-    /// `instance` is gone.
+    /// Starts tracking an endpoint that has left its route. Its connections stay open until
+    /// [`Self::mark_dead_endpoints`] finds that `instance` is gone.
     pub(super) fn add(&mut self, endpoint: ServiceEndpoint, instance: InstanceKey) {
         self.lingering.insert(endpoint, instance);
     }
@@ -140,9 +142,9 @@ impl RemovedEndpoints {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Returns the IP addresses to probe for reachability: those of removed endpoints that still
-    /// keep their connections, if their host has no running agent and the cluster no longer expects
-    /// that agent to return.
+    /// Returns the IP addresses to probe for reachability. They belong to removed endpoints that
+    /// still keep their connections, and whose host has no running agent. Hosts whose agent is
+    /// expected to return are left out.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {
@@ -173,8 +175,9 @@ fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Whether connections to an endpoint that has left its route should stay open. They always do if
-/// its host has no agent, as nothing could then report that the instance has stopped.
+/// Whether connections to an endpoint that has left its route should stay open. They stay open
+/// while the instance is alive or draining at that address. They also stay open if the instance's
+/// host has no agent, as nothing could then report that the instance has stopped.
 fn should_keep_connections(
     snapshot: &Snapshot,
     (hostname, id): &InstanceKey,
@@ -191,7 +194,7 @@ fn has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
     snapshot.members.contains_key(hostname)
 }
 
-/// Instance at each address.
+/// Maps the address of each instance in the catalog to that instance's host name and ID.
 fn instances_by_address(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
     let services = snapshot.services();
     let there = services

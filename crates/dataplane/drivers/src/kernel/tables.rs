@@ -164,7 +164,8 @@ impl BpfMaps {
         Ok(())
     }
 
-    /// Endpoints that receive new connections.
+    /// Returns the endpoints that currently receive new connections, each with its service's
+    /// protocol and port.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = (PortKey, SocketAddr)> {
         self.written.iter().flat_map(|(port, service)| {
             let distinct: BTreeSet<&SocketAddr> = service.order.iter().collect();
@@ -172,7 +173,7 @@ impl BpfMaps {
         })
     }
 
-    /// Number of services.
+    /// Returns the number of services in the BPF maps.
     pub(super) fn len(&self) -> usize {
         self.written.len()
     }
@@ -202,7 +203,8 @@ impl BpfMaps {
         self.generation += 1;
         let generation = self.generation;
         if let Err(error) = self.write_service(port, generation, order, is_host_only) {
-            // Remove the service altogether, as its previous endpoints are out of date.
+            // The update failed. Remove the service from the maps altogether, as the endpoints that
+            // it still has there are out of date.
             self.remove(port)?;
             // No BPF program has seen the new slots, so they can be removed at once.
             self.remove_slots(generation, order.len())?;
@@ -394,7 +396,8 @@ fn endpoint_key(port: PortKey, address: SocketAddr) -> EndpointKey {
     key
 }
 
-/// Service and address of an endpoint.
+/// Decodes a key of the endpoints map into the service's protocol and port, and the endpoint's
+/// address.
 pub(super) fn decode_endpoint(key: &EndpointKey) -> (PortKey, SocketAddr) {
     let (mut service, mut ip) = ([0; 4], [0; 16]);
     service.copy_from_slice(&key[..4]);

@@ -18,7 +18,7 @@ use proxy::{
 };
 
 /// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
-/// takes over a port. Their other route changes are delayed meanwhile.
+/// takes over a port. Changes to all other ports in HAProxy or Envoy are delayed for that time too.
 const BUILTIN_PROXY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
@@ -87,7 +87,8 @@ impl<P: Plane> FallbackPlane<P> {
         }
     }
 
-    /// Sends the built-in proxy those of the newest routes that it has to serve or keep track of.
+    /// Sends the newest routes to the built-in proxy, limited to the routes that it has to serve or
+    /// keep track of.
     async fn send_routes(&mut self) -> NextCheckTime {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();

@@ -28,12 +28,13 @@ use crate::haproxy::{
 /// Timeout for HAProxy to close its ports, and the interval at which that is polled.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum size of a configuration file, in bytes.
+/// Maximum size of a leftover HAProxy's configuration file, in bytes. A HAProxy with a larger file
+/// is not recognised as a leftover.
 const CONFIG_BYTES_MAX: u64 = 64 << 20;
 
 /// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their open
-/// connections continue. If `is_used` is set, this agent uses HAProxy itself, and the process that
-/// belongs to `config` keeps running.
+/// connections continue. If `uses_haproxy` is set, this agent uses HAProxy itself, and the process
+/// that belongs to `config` keeps running.
 pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: IpAddr) {
     // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
     // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
@@ -41,7 +42,7 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: I
     let own_namespace = namespace(rustix::process::getpid());
     let used = HaproxyProcess::new(config.clone());
     let mut leftovers = Vec::new();
-    // Filter by name first, because reading the command line of a hung process can block.
+    // Filter by process name first, because reading the command line of a hung process can block.
     let is_related = |number: &u32| {
         let name = port_owner::process_name(*number);
         name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
@@ -94,8 +95,9 @@ fn port_bound_by_leftover(
         return None;
     }
     let content = user_file::read(&file, CONFIG_BYTES_MAX).ok()?;
-    // A file rendered from an operator's template lacks the marker comment, so also recognise the
-    // agent's command line.
+    // Files that sidecar generates begin with a marker comment, but a file rendered from an
+    // operator's template lacks it. So also recognise a HAProxy by the command line with which an
+    // agent starts it.
     let has_own_command = file == config.config_file && arguments[1..3] == ["-D", "-f"];
     let is_ours = content.starts_with("# Made by sidecar") || has_own_command;
     if !is_ours || dir.is_some_and(is_locked) {
@@ -113,7 +115,8 @@ fn port_bound_by_leftover(
     })
 }
 
-/// Whether an agent controls the HAProxy of a runtime directory.
+/// Whether an agent holds the lock of the runtime-mode directory `dir`, and so controls the HAProxy
+/// that runs there.
 fn is_locked(dir: &Path) -> bool {
     let lock = dir.join(LOCK_FILE);
     lock.is_file() && fs::File::open(lock).is_ok_and(|file| file.try_lock().is_err())

@@ -68,13 +68,14 @@ const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// startup.
 #[derive(Debug)]
 pub struct DataPlaneTakeover {
-    /// Data planes of this agent.
+    /// The combination of data planes that this agent is configured to run.
     pub kind: DataPlaneKind,
     /// Handle for receiving route updates and reading the data planes' status reports.
     pub planes: PlaneRunner,
     /// The bind address, at which clients reach services; `None` if no data plane is configured.
     pub bind: Option<IpAddr>,
-    /// Gossip port of the agent. It distinguishes agents in one network namespace.
+    /// The agent's gossip port. It also serves as an ID that tells apart several agents in one
+    /// network namespace.
     pub gossip_port: u16,
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
@@ -94,8 +95,8 @@ impl DataPlaneTakeover {
         let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
         if !is_builtin_alone {
             self.predecessor_tx.send_replace(predecessor.await);
-            // Ignore a failure for now: the proxy process may still have the privilege that the
-            // agent lacks.
+            // Ignore a failure to detach for now. The proxy process may still have the privilege
+            // that the agent lacks, and can then detach the programs itself.
             let _ = self.detach_bpf_programs();
         }
         let must_stop_haproxy_first = !(is_builtin_alone && view.host.can_steer);
@@ -128,8 +129,8 @@ impl DataPlaneTakeover {
         ended
     }
 
-    /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long
-    /// as that fails.
+    /// Detaches BPF programs that an earlier agent left behind and that this agent does not use.
+    /// Retries on failure, and reports a problem until it succeeds.
     async fn detach_bpf_with_retries(&self) {
         let mut reporter = Reporter::default();
         while let Err(problem) = self.detach_bpf_programs() {
@@ -139,8 +140,8 @@ impl DataPlaneTakeover {
     }
 
     /// Hands the ports that the built-in proxy still serves for the previous agent over to HAProxy
-    /// or Envoy. Each port is released once that data plane serves it with version `routes` or
-    /// newer.
+    /// or Envoy. The built-in proxy releases each port once HAProxy or Envoy serves it with routes
+    /// of `routes_version` or newer.
     ///
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.

@@ -86,9 +86,11 @@ impl DriverError {
     }
 }
 
-/// The built-in proxy, run in a worker process that is restarted if it exits. If the first worker
-/// cannot be started, the proxy runs in this process instead, unless another worker is running and
-/// holds the ports.
+/// The data plane that runs the built-in proxy in a worker process, and restarts that process if it
+/// exits.
+///
+/// If the first worker cannot be started and no other worker holds the ports, the proxy runs in the
+/// agent's own process instead.
 #[derive(Debug)]
 pub struct WorkerPlane {
     settings: Settings,
@@ -193,8 +195,9 @@ impl Plane for WorkerPlane {
                         }
                     }
                     Some(has_host_network) = connection.requests_rx.recv() => {
-                        // Writing to the worker is not cancel safe, so it cannot be done here.
-                        // Store the request, and ask for an immediate check, which sends it.
+                        // Do not send the request here, because writing to the worker is not cancel
+                        // safe. Store the request instead, and ask for an immediate check, during
+                        // which it is sent.
                         connection.request = Some(ToWorker::TakeCalls { has_host_network });
                         return Some(Instant::now().into());
                     }
@@ -323,8 +326,8 @@ pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> PreviousProx
         read_status(&mut UnixStream::from_std(stream)?, &mut status).await?;
         Ok::<_, io::Error>(status)
     };
-    // If the worker does not respond, assume that it has no open ports. The first routes that it
-    // gets will then close any ports that it should not have.
+    // If the worker does not respond, assume that it has no open ports. Should it have some after
+    // all, its first route update closes those that it must not keep.
     let status = timeout(START_TIMEOUT, first_status).await;
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let open = status
@@ -365,7 +368,7 @@ async fn stop_previous_worker(gossip_port: u16) {
     }
 }
 
-/// Reads messages until the next change of the status, and applies that.
+/// Reads the worker's messages until a status change arrives, and applies that change to `status`.
 async fn read_status(stream: &mut UnixStream, status: &mut PlaneStatus) -> io::Result<()> {
     loop {
         if let FromWorker::Status(change) = read(stream).await? {
@@ -424,7 +427,7 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
 pub(super) fn worker_hello(settings: &Settings) -> Hello {
     Hello {
         build: build_id(),
-        // Settings are plain values, which always have a JSON form.
+        // Serialisation cannot fail, because the settings contain only plain values.
         settings: serde_json::to_value(settings).unwrap_or_default(),
         knows_programs: true,
     }
@@ -480,8 +483,9 @@ async fn start_worker(
         let mut stderr = stderr.take(STDERR_BYTES_MAX);
         let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
         if outcome.is_err() {
-            // Kill only a fresh worker. A successor may be about to receive the previous worker's
-            // listening sockets, and killing it would close those ports.
+            // Kill the worker only if it is not replacing another one. A successor may be about to
+            // receive the previous worker's listening sockets, and killing it would close those
+            // ports.
             if matches!(role, WorkerRole::Fresh) {
                 child.kill().await?;
             }

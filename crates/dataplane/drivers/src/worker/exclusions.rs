@@ -32,8 +32,8 @@ use super::{
 };
 use proxy::builtin::TunnelAcceptor;
 
-/// Interval between attempts to open or connect to the socket, and between checks for expired
-/// invitations.
+/// Interval between attempts to open or connect to the socket that carries the exclusions. Expired
+/// guest invitations are checked at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after this worker's start the previous worker may still hold the exclusions socket. If
 /// binding it still fails after that, an unrelated process is assumed to have taken its name.
@@ -57,9 +57,12 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
     }
 }
 
-/// Runs in the current worker until `end`. Tells replaced workers about expelled hosts and expired
-/// invitations, and stops those too old to be told. Call it before the first route update, while
-/// `views_rx` still holds the routes inherited from the previous worker.
+/// Tells replaced workers about expelled hosts and expired invitations, and stops replaced workers
+/// whose version cannot receive these messages. Runs in the current worker until `end` is
+/// cancelled.
+///
+/// Call this function before the first route update, while `views_rx` still holds the routes
+/// inherited from the previous worker.
 pub(super) fn revoke_peers_in_old_workers(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<View>>,
@@ -109,7 +112,8 @@ pub(super) fn revoke_peers_in_old_workers(
     }
 }
 
-/// Sends the exclusions to one replaced worker, until it exits or this worker is replaced.
+/// Keeps one replaced worker informed of the expelled hosts and expired guests, until that worker
+/// exits or the current worker is itself replaced.
 async fn send_peer_revocations(
     mut stream: UnixStream,
     mut views_rx: watch::Receiver<Arc<View>>,
@@ -118,8 +122,8 @@ async fn send_peer_revocations(
     let (mut sent, mut byte) = (TunnelTrust::default(), [0]);
     loop {
         let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
-        // Never send an empty trust list, which this worker has before its first routes. The
-        // replaced worker would disconnect all guests (invited non-member machines).
+        // Before this worker gets its first routes, its list of trusted peers is empty. Never send
+        // that empty list, because the replaced worker would disconnect all guests.
         if !tunnels.trust.is_empty() && tunnels.trust != sent {
             sent = tunnels.trust.clone();
             let message = TunnelTrust {
@@ -182,8 +186,8 @@ impl AdmittedPeers {
     /// removed, if any.
     fn remove_excluded(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<ExcludedPeer> {
         let has_lost_host = !current.expelled.is_subset(&self.0.expelled);
-        // Without inherited routes, assume that any guest in the first routes may have been
-        // admitted.
+        // If this worker inherited no routes, it does not know which guests earlier workers
+        // admitted. Assume that they may have admitted every guest in this worker's first routes.
         if has_lost_host || self.0.is_empty() {
             let was_empty = self.0.is_empty();
             let earlier = std::mem::replace(&mut self.0, current.clone());

@@ -46,18 +46,21 @@ const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
 /// How long the agent waits for a worker's message, and how long an accepted tunnel waits for a
 /// worker to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
-/// First and maximum backoff between attempts to connect to the worker, to open the worker's
-/// socket, or to accept a connection.
+/// Minimum and maximum delay before retrying one of these operations: connecting to the worker,
+/// opening the worker's socket, or accepting a connection.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GossipPortMessage {
-    /// Carries the gossip port's listener as its descriptor.
+    /// Passes the gossip port's listening socket to the other process. The socket's file descriptor
+    /// is attached.
     Listener = 0,
-    /// From the worker: it has closed its listener. From the agent: the worker has to close it.
+    /// If the worker sends this, it has no listener for the gossip port. If the agent sends it, the
+    /// worker must close its listener.
     NoListener = 1,
-    /// Carries an accepted tunnel connection as its descriptor.
+    /// Passes an accepted tunnel connection to the worker. The connection's file descriptor is
+    /// attached.
     Tunnel = 2,
     /// Carries a pipe from which the tunnel keys can be read as JSON.
     Keys = 3,
@@ -129,7 +132,8 @@ impl GossipPort {
             {
                 waiting = None;
                 debug!("no proxy process accepts tunnels");
-                // Close the queued tunnels too, or each would wait for the same timeout in turn.
+                // Close the queued tunnels too. Otherwise each of them would wait for the missing
+                // worker in turn, and time out as well.
                 while tunnels_rx.try_recv().is_ok() {}
             }
             tokio::select! {
@@ -141,7 +145,8 @@ impl GossipPort {
                     let view = views_rx.borrow_and_update();
                     if view.is_routing {
                         self.expects_tunnels = view.routes.tunnels.is_expected;
-                        // From now on the keys come with the routes.
+                        // From now on the worker receives the tunnel keys as part of its route
+                        // updates.
                         self.keys.clear();
                     } else {
                         self.keys.clone_from(&view.host.tunnel_keys);
@@ -222,7 +227,8 @@ impl GossipPort {
             .as_ref()
             .map(|pipe| (GossipPortMessage::Keys, Some(pipe.as_fd())));
         let tunnel = tunnel.map(|tunnel| (GossipPortMessage::Tunnel, Some(tunnel.as_fd())));
-        // The keys precede the tunnel, whose handshake needs them.
+        // Send the keys before the tunnel connection, because the worker needs them for the
+        // tunnel's handshake.
         for (message, descriptor) in listener_message.into_iter().chain(keys).chain(tunnel) {
             send(worker, message, descriptor).await?;
         }
@@ -238,8 +244,8 @@ fn pipe_with_keys(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
     Ok(reader)
 }
 
-/// Returns whether a gossip port that cannot be bound is probably held by a worker: one is running,
-/// and the port is free for UDP.
+/// Returns whether a worker is the likely reason why the gossip port cannot be bound for TCP. That
+/// is the case if a worker is running and the port is free for UDP.
 pub fn is_held_by_worker(address: SocketAddr) -> bool {
     std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
 }
@@ -258,7 +264,8 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
     }
 }
 
-/// The worker's side: passes tunnels to `acceptor` and keys to `set_keys`, for ever.
+/// Runs the worker's side of the protocol forever. Passes incoming tunnels to `acceptor`, and new
+/// tunnel keys to `set_keys`.
 pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
     let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
@@ -299,8 +306,8 @@ async fn serve_agent(
     loop {
         match receive(agent).await? {
             (byte, Some(tunnel)) if byte == GossipPortMessage::Tunnel as u8 => {
-                // While `accept` waits, further tunnels queue up in the Unix socket, and once that
-                // is full, in the agent.
+                // `accept` may wait, which applies backpressure: further tunnels queue up in the
+                // Unix socket, and in the agent once that socket is full.
                 if let Ok(tunnel) = TcpStream::from_std(tunnel.into()) {
                     acceptor.accept(tunnel).await;
                 }
@@ -317,16 +324,17 @@ async fn serve_agent(
             (byte, descriptor) if byte <= GossipPortMessage::NoListener as u8 => {
                 *listener = descriptor;
             }
-            // Ignore a tunnel whose descriptor was lost because this process has run out of them,
-            // and messages from later versions.
+            // Ignore unknown messages from later versions. Also ignore a tunnel message that
+            // arrived without its file descriptor, which happens when this process has run out of
+            // descriptors.
             _ => {}
         }
     }
 }
 
-/// Accepts tunnels in place of the agent for [`LISTENER_HOLD_TIME`], and then closes the listener.
-/// Returns `None` at once if there is no listener. Cancelling it closes at most one tunnel, which
-/// its client reopens.
+/// Accepts tunnels on the gossip port while no agent is connected. After [`LISTENER_HOLD_TIME`] it
+/// closes the listener. Returns `None` at once if there is no listener. Cancelling this future
+/// closes at most one tunnel, which the tunnel's client then reopens.
 async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAcceptor) -> Option<()> {
     let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
     let accepting = async {

@@ -43,8 +43,9 @@ pub(super) struct InheritedState {
     pub(super) listeners: ListeningSockets,
 }
 
-/// A message from the old worker, parsed only for [`FromWorker::HandOver`]. Any other message, such
-/// as a status, may arrive first, and may be from a later version.
+/// A message from the old worker, of which only [`FromWorker::HandOver`] is parsed. Other messages,
+/// such as a status, may arrive first. They are skipped unparsed, because they may come from a
+/// later version.
 #[derive(Debug, Deserialize)]
 struct HandoverResponse {
     #[serde(rename = "HandOver")]
@@ -181,8 +182,8 @@ pub(super) fn report_data_home_moved(mut stream: &UnixStream) {
     let _ = stream.write_all(&[2]);
 }
 
-/// Blocks until the new worker reports that a stateful service's data has moved to another host, or
-/// until it exits and can no longer report that.
+/// Blocks until the new worker reports that a stateful service's data has moved to another host.
+/// Also returns if the new worker exits, since no report can arrive after that.
 pub(super) fn wait_until_data_home_moves(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }

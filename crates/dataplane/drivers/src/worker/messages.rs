@@ -39,10 +39,11 @@ pub(super) enum ToWorker {
     Stop,
     /// Send the listening sockets to the sender of this message.
     HandOver,
-    /// Do not detach the kernel's BPF programs when handing over the ports, because this agent
-    /// manages them.
+    /// Tells the worker to leave the kernel's BPF programs attached when it hands over its ports,
+    /// because the agent that sends this message manages them.
     KeepPrograms,
-    /// Detach the kernel's BPF programs, which this agent cannot do itself.
+    /// Tells the worker to detach the kernel's BPF programs, because the agent lacks the privileges
+    /// to do so.
     DetachPrograms,
     /// Reply with the call counts since the last such request.
     TakeCalls { has_host_network: bool },
@@ -69,10 +70,10 @@ pub(super) enum FromWorker {
 #[serde(default)]
 pub(super) struct Hello {
     pub(super) build: String,
-    /// The worker's [`Settings`](super::Settings), as untyped JSON that is only compared, since
-    /// other versions have other fields.
+    /// The worker's [`Settings`](super::Settings), which the agent only compares with its own. They
+    /// are untyped JSON, because workers of other versions have other fields.
     pub(super) settings: serde_json::Value,
-    /// Whether the worker accepts messages about the kernel's BPF programs.
+    /// Whether the worker understands [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
     pub(super) knows_programs: bool,
 }
 
@@ -95,12 +96,12 @@ pub(super) struct HandoverState {
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
     /// The ServicePort of each UDP socket. These sockets are sent after the TCP sockets in `ports`.
     pub(super) udp_ports: Vec<u16>,
-    /// ServicePorts of the redirected UDP sockets, which come last. Workers of earlier releases
-    /// close them.
+    /// The ServicePort of each UDP socket that receives redirected traffic. These sockets are sent
+    /// after all others. Workers of earlier releases close them.
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: PortsWithoutRoute,
-    /// The private TCP and UDP routes, complete with their tunnels. `routes` and `udp_routes`
-    /// contain only versions without tunnels, which older workers understand.
+    /// The private TCP and UDP routes, including their tunnel information. For the sake of older
+    /// workers, `routes` and `udp_routes` hold copies of these routes without that information.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,
@@ -166,9 +167,10 @@ pub(super) struct RoutesChange {
     pub(super) number: u64,
     /// The new tunnel settings; `None` if unchanged.
     pub(super) tunnels: Option<Arc<Tunnels>>,
-    /// The new ports without a healthy instance; `None` if unchanged.
+    /// The new list of ports that have no healthy instance; `None` if the list is unchanged.
     pub(super) vacant: Option<PortsWithoutRoute>,
-    /// Project services that are new or changed; `unnamed` lists the removed ones.
+    /// Services of Compose projects that are new or have changed. The field `unnamed` lists the
+    /// services that were removed.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
     /// Scrape targets of the services whose targets changed; empty for a service that has lost all

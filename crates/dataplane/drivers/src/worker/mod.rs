@@ -50,7 +50,8 @@ use sys::log::log_format::LogFormat;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
-/// Tokio's variable for the number of threads. `SIDECAR_PROXY_THREADS` overrides it.
+/// Tokio's environment variable for its number of worker threads. `SIDECAR_PROXY_THREADS` overrides
+/// it.
 const TOKIO_THREADS_ENV_VAR: &str = "TOKIO_WORKER_THREADS";
 
 /// Settings of a worker, fixed at its start.

@@ -91,8 +91,8 @@ fn messages_keep_every_field_that_released_versions_require() {
     }
 }
 
-/// Uses the cluster recordings, which have projects, tunnels and sticky routes, unlike those in
-/// `tests/vectors/worker`.
+/// Checks the worker messages recorded from whole clusters. Unlike those in `tests/vectors/worker`,
+/// they cover projects, tunnels and sticky routes.
 #[test]
 fn recorded_cluster_messages_round_trip() {
     release_fixtures::assert_messages_round_trip::<FromWorker>(release_fixtures::fixture_lines(

@@ -68,7 +68,8 @@ pub fn run(
     // Start a new session, so that signals for the agent's terminal or process group do not reach
     // the worker. The call fails harmlessly if this process already leads a session.
     let _ = rustix::process::setsid();
-    // Executed as `/proc/self/exe`, the process would be named `exe`.
+    // Set the process name. The worker is started as `/proc/self/exe`, so it would otherwise be
+    // named `exe`.
     rustix::thread::set_name(c"sidecar")?;
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     let (control, state, inherited, previous) = if takes_over {
@@ -117,8 +118,9 @@ pub fn run(
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Builds the Tokio runtime. A single thread uses the current-thread scheduler, since work stealing
-/// costs about a tenth of the instructions of a small request.
+/// Builds the Tokio runtime. If only one thread is configured, it uses the current-thread
+/// scheduler, because the work-stealing scheduler accounts for about a tenth of the instructions of
+/// a small request.
 fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
     let threads = threads
         .or_else(|| std::env::var(TOKIO_THREADS_ENV_VAR).ok()?.parse().ok())
@@ -134,8 +136,8 @@ fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
 
 struct Worker {
     session: AgentSession,
-    /// Stops the data plane, which then returns its listeners for a handover, unless the worker is
-    /// shutting down.
+    /// Cancelling this token stops the data plane. For a handover, the data plane then returns its
+    /// listeners through `listeners_rx`. It does not return them if the worker is shutting down.
     end: CancellationToken,
     listeners_rx: oneshot::Receiver<ListeningSockets>,
     /// Cancelled once the next worker serves all ports; see [`ListenerHandover::successor_ready`].
@@ -256,7 +258,8 @@ impl Worker {
                 |view: &Arc<View>| handover::has_data_home_moved(&inherited, &view.routes);
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
-                // This worker has been replaced too, and its successor has reported the move.
+                // This worker has itself been replaced, and its successor has reported that a
+                // service's data has moved.
                 () = home_moved.cancelled() => {}
                 _ = handover::wait_for_previous_exit(&previous) => return,
             }
@@ -295,9 +298,9 @@ impl Worker {
         self.end.cancel();
         // If the data plane has just stopped, there are no listeners to hand over.
         let listeners = self.listeners_rx.await.unwrap_or_default();
-        // Start receiving the list of excluded tunnel peers from the next worker only now that the
-        // data plane has stopped. Before that, one of its route updates could have overwritten the
-        // list.
+        // Now that the data plane has stopped, start receiving the list of excluded tunnel peers
+        // from the next worker. Starting earlier would be unsafe, as a route update of the data
+        // plane could overwrite the list.
         sys::task::spawn(exclusions::receive_peer_revocations(
             self.session.gossip_port,
             self.acceptor,
@@ -354,7 +357,8 @@ impl AgentSession {
         // Stop `send_updates` with a token instead of dropping it, so that it completes a partly
         // sent frame. The handover may follow on the same stream.
         let end = CancellationToken::new();
-        // Discard the calls counted before this agent connected, which would look like a spike.
+        // Discard the calls that were counted before this agent connected. Reported all at once,
+        // they would look like a traffic spike.
         self.meters.take_sample(false);
         let (calls_tx, calls_rx) = mpsc::channel(1);
         let commands = async {
@@ -373,12 +377,13 @@ impl AgentSession {
         (!has_ended).then_some(stream)
     }
 
-    /// Executes the agent's commands until it disconnects (`false`) or a new worker requests the
-    /// handover (`true`).
+    /// Executes the agent's commands. Returns `false` when the agent disconnects, and `true` when a
+    /// new worker requests the handover.
     ///
-    /// This worker detaches the kernel's BPF programs when it is stopped, and when it is replaced
-    /// unless the agent asks to keep them. An older agent does not know the programs, and would
-    /// leave them attached with outdated endpoints.
+    /// This worker detaches the kernel's BPF programs when it is stopped. It also detaches them
+    /// when it is replaced, except if the agent has asked it to keep them. The reason is that an
+    /// older agent does not know about the programs, and would leave them attached with outdated
+    /// endpoints.
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,

@@ -1,4 +1,5 @@
-//! Control socket of the worker: its name, and connections of trusted users.
+//! The worker's control socket: names it, opens it, connects to it, and accepts connections from
+//! trusted users only.
 
 use std::{
     io,
@@ -14,7 +15,8 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use sys::log::repeated_failure::RepeatedFailure;
 use tracing::warn;
 
-/// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
+/// Maximum number of pending connections on the control socket. It is small because more than one
+/// agent rarely connects at a time.
 const LISTEN_BACKLOG: i32 = 8;
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -67,7 +69,8 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
     }
 }
 
-/// Whether a worker of this user runs, even if it does not accept connections now.
+/// Whether a worker process of this user is running, even if it is not accepting connections at the
+/// moment.
 pub(super) fn is_running(gossip_port: u16) -> bool {
     matches!(
         connect(&name(gossip_port)),

@@ -126,7 +126,7 @@ impl KernelError {
         }
     }
 
-    /// Whether the kernel has refused programs or maps.
+    /// Whether the error means that the kernel refused to load the BPF programs or their maps.
     pub fn is_loader_error(&self) -> bool {
         matches!(
             self,

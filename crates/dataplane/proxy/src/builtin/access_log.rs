@@ -248,9 +248,9 @@ impl<F: LogFile> LineWriter<F> {
         Ok(())
     }
 
-    /// Writes the buffer. If a full disk accepts only part of a line, that part is truncated and
-    /// the whole line is written again later. If the file cannot be truncated, the rest of the line
-    /// follows later.
+    /// Writes the buffer to the file. If a full disk accepts only part of a line, that part is
+    /// removed from the file, and the whole line is written again later. If the file cannot be
+    /// truncated, only the rest of the line is written later.
     fn flush(&mut self) -> io::Result<()> {
         let (mut written, mut outcome) = (0, Ok(()));
         while written < self.buffer.len() && outcome.is_ok() {

@@ -31,8 +31,8 @@ impl CancelFlag {
         self.is_cancelled.load(Acquire)
     }
 
-    /// Completes on cancellation. A connection polls this for every message, so the token is polled
-    /// only when the waker has changed.
+    /// Completes when the flag is cancelled. A connection polls this future for every message, so
+    /// it must be cheap: it polls the inner `CancellationToken` only when the waker has changed.
     pub(super) async fn cancelled(&self) {
         let mut waiting = pin!(self.token.cancelled());
         let mut registered: Option<Waker> = None;

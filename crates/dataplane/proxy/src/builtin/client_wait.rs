@@ -103,8 +103,9 @@ impl ClientWait {
         }
     }
 
-    /// Decides whether this client waits and retries after `failure`. An unresponsive host is also
-    /// recorded as an outage, which shortens the wait of the endpoint's other clients.
+    /// Decides whether this client waits and retries after `failure`. If the failure is an
+    /// unresponsive host, this also records an outage for the endpoint. Later clients measure their
+    /// wait from the start of that outage, so they wait less.
     pub(super) fn decide_retry(
         &mut self,
         failure: RetryableFailure<'_>,
@@ -131,7 +132,8 @@ impl ClientWait {
         now: Instant,
     ) -> RetryDecision {
         let upstream = selected.upstream();
-        // Clients do not wait for a local container: no network outage can affect it.
+        // Do not wait for a container on this host, because a network outage cannot be the cause of
+        // its failure. Do not wait either if the client can use another endpoint.
         let is_local = upstream.destination.address_ownership.is_some();
         if is_local || selected.has_alternative_endpoint() {
             return RetryDecision::GiveUp;

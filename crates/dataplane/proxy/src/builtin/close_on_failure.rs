@@ -64,16 +64,16 @@ impl CloseSignals {
         if ended.is_empty() {
             return;
         }
-        // If an instance is still in the routes, it has not failed: its signal was dropped only
-        // because it no longer has the `OnUnhealthy` label. Its connections stay open.
+        // Keep the connections of an instance that is still in the routes. Such an instance has not
+        // failed: its signal was removed only because it no longer has the `OnUnhealthy` label.
         let routed = routes.routed_instance_tokens();
         for (_, signal) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
             signal.cancel();
         }
     }
 
-    /// Closes all tracked connections except those to the data homes in `homes`. Used by an old
-    /// proxy that gets no further route updates.
+    /// Closes all tracked connections, except those to the home hosts in `homes`. A replaced proxy
+    /// worker calls this, because it gets no further route updates.
     pub(super) fn close_all_except(&self, homes: Arc<BTreeSet<u64>>) {
         self.close_outdated_connections(&Routes {
             homes,
@@ -113,9 +113,9 @@ impl CloseSignals {
     /// Completes when the instance identified by `token` no longer has the IP address of
     /// `upstream`, but at the earliest `grace` after that endpoint has left the routes.
     async fn wait_for_address_change(&self, token: u64, upstream: &Upstream, grace: Duration) {
-        // First wait until this endpoint has left the routes. An entry in the former addresses is
-        // not enough: it may concern only another port of the instance, or the instance may have
-        // returned to the address.
+        // First wait until this endpoint has left the routes. Finding its address in the list of
+        // former addresses is not enough: that entry may concern only another port of the instance,
+        // or the instance may have returned to the address.
         upstream.retired.cancelled().await;
         tokio::time::sleep(grace).await;
         let address = (token, upstream.destination.instance_address().ip());

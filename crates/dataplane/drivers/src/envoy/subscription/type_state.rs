@@ -10,8 +10,9 @@ use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_message}
 use crate::envoy::resources::{Resource, ResourceType, Resources};
 use sys::backoff::Backoff;
 
-/// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port
-/// in use. It doubles from the first value up to the maximum.
+/// Initial delay before a rejected resource is sent again. The delay doubles up to
+/// `RETRY_BACKOFF_MAX`. Resending is worthwhile because the cause of the rejection, such as a port
+/// in use, may have gone away.
 pub(super) const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// If a NACK's error message names at most this many resources, each of them is retried in a
@@ -183,8 +184,8 @@ impl ResourceTypeState {
             .retain(|name, _| wildcard || names.contains(name));
     }
 
-    /// Applies a state-of-the-world subscription, which replaces the names. Returns whether all
-    /// names must be rechecked.
+    /// Applies a state-of-the-world request, whose `names` replace all previously subscribed
+    /// resource names. Returns whether every resource must be checked again for sending.
     fn apply_sotw_subscription(&mut self, names: Vec<String>, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         self.had_names |= !names.is_empty();
@@ -208,8 +209,8 @@ impl ResourceTypeState {
         is_first || self.wildcard != was_wildcard
     }
 
-    /// Applies a delta subscription, which adds and removes names. Returns whether all names must
-    /// be rechecked.
+    /// Applies a delta request, which adds and removes subscribed resource names. Returns whether
+    /// every resource must be checked again for sending.
     fn apply_delta_subscription(&mut self, request: Request, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         if is_first && request.names.is_empty() {
@@ -221,7 +222,8 @@ impl ResourceTypeState {
                 continue;
             }
             let name: Arc<str> = name.into();
-            // A client that subscribes again no longer has the resource.
+            // When a client subscribes to a resource again, assume that it no longer has the
+            // resource, and resend it.
             self.client.remove(&name);
             self.dirty.insert(name.clone());
             self.names.insert(name);
@@ -257,7 +259,8 @@ impl ResourceTypeState {
         self.waiting.retain(|name, _| names.contains(name));
     }
 
-    /// Records accepted changes. Returns the names that the client rejected before.
+    /// Records that the client has accepted these changes. Returns the names of the accepted
+    /// resources that the client had rejected earlier.
     pub(super) fn record_ack(&mut self, changes: Vec<ResourceChange>) -> Vec<Arc<str>> {
         let mut freed = Vec::new();
         for (name, resource) in changes {
@@ -296,9 +299,9 @@ impl ResourceTypeState {
         let (sets, removals): (Vec<_>, Vec<_>) = changes
             .into_iter()
             .partition(|(_, resource)| resource.is_some());
-        // It is unknown whether the client applied the removals, so send them again, which does no
-        // harm. The exception is a response with only removals: the client would reject that one
-        // forever, so treat the removals as done.
+        // The client may or may not have applied the removals in the rejected response. Send them
+        // again, which is harmless. If the response contained only removals, however, the client
+        // would reject it again forever, so treat those removals as done.
         for (name, _) in removals {
             if sets.is_empty() {
                 self.uncertain.remove(&name);

@@ -19,7 +19,7 @@ const PER_POOL_QUERIES_MAX: usize = 8;
 const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
-/// the ServicePorts without a pool.
+/// the ServicePorts for which no backend pool was free.
 pub(super) async fn apply_plan(
     session: &mut AdminSession,
     mut plan: plan::CommandPlan,

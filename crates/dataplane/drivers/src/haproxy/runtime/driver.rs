@@ -218,7 +218,7 @@ impl RuntimeMode {
             self.unreachable_since = None;
             let worker = state::read_identity(&mut session).await?;
             // For a moment after a reload, both the old and the new worker accept connections on
-            // the admin socket. Reconnect if the old one has answered.
+            // the admin socket. If this session has reached the old worker, reconnect.
             let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
             if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
@@ -256,10 +256,10 @@ impl RuntimeMode {
         let missing: Vec<u16> = wanted.filter(|port| !layout.listens_on(*port)).collect();
         let has_closed = !lock(&self.ports.closed).is_empty();
         let occupies = has_closed || self.reserved.iter().any(|port| layout.listens_on(*port));
-        // Switching syslog on or off needs a reload. A reload closes idle client connections, so
-        // logging is switched off only while HAProxy has no clients. The switch is also postponed
-        // during the reload backoff, where waiting for it would delay reporting the routes as
-        // served.
+        // Switching syslog on or off needs a reload, which closes idle client connections. So
+        // logging is switched off only while HAProxy has no clients. Switching in either direction
+        // is also skipped during the reload backoff, because waiting for the backoff would delay
+        // reporting the routes as served.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
             && self.reloads.pending_deadline().is_none();
@@ -350,8 +350,8 @@ impl RuntimeMode {
             None => self.starts.start_next_delay(),
         };
         let last = start_files::read_layout(&process.config.dir);
-        // A HAProxy that still runs will be replaced, so its ports do not count as taken by another
-        // program.
+        // If a HAProxy is still running, the new one will replace it. Pass its layout as `old`, so
+        // that its ports do not count as taken by another program.
         let old = last.as_ref().filter(|_| is_running);
         let mut layout = self.compute_layout(haproxy, old).await?;
         if let Err(error) = self.write_start_files(process, &layout, &ObservedState::default()) {
@@ -383,8 +383,8 @@ impl RuntimeMode {
         self.is_stale = true;
     }
 
-    /// Writes the files from which HAProxy starts, with all wanted services. Each service keeps the
-    /// backend pool that it has in `observed`.
+    /// Writes HAProxy's startup files so that they contain all desired services. Each service keeps
+    /// the backend pool that it has in `observed`.
     fn write_start_files(
         &self,
         process: &HaproxyProcess,

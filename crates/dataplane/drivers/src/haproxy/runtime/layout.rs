@@ -180,8 +180,8 @@ impl StartupLayout {
     /// Returns the text for HAProxy's `description` setting. It contains a hash of this layout, so
     /// the agent can tell which layout a running HAProxy has.
     pub(super) fn description(&self) -> String {
-        // Exclude `is_silent`: earlier builds do not know it, and must recognize the layout after a
-        // downgrade.
+        // Leave `is_silent` out of the hash. Earlier releases do not know that field, and must
+        // compute the same hash to recognize the layout after a downgrade.
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();

@@ -67,8 +67,8 @@ impl HaproxyProcess {
         }
     }
 
-    /// Asks the master to reload. Since HAProxy 2.7, it responds once the new worker runs or has
-    /// failed; older versions close the connection at once.
+    /// Asks the master process to reload. Since HAProxy 2.7, the master responds once the new
+    /// worker runs or has failed. Older versions close the connection at once.
     async fn reload(&self) -> Result<(), HaproxyError> {
         self.verify_config(&self.config.config_file).await?;
         let socket = self.config.dir.join(MASTER_SOCKET);
@@ -97,8 +97,9 @@ impl HaproxyProcess {
         processes.is_ok_and(|list| list.contains("[failed: ") && !list.contains("[failed: 0]"))
     }
 
-    /// Waits until a worker with this layout answers, or HAProxy has failed. `master` and `old`
-    /// (the previous worker's PID) are given only for a reload.
+    /// Waits until a HAProxy worker with this layout answers, or until HAProxy has failed. For a
+    /// reload, `master` is the master's PID and `old` is the previous worker's PID. For a first
+    /// start, both are `None`.
     async fn wait_for_worker(
         &self,
         layout: &StartupLayout,

@@ -1,11 +1,12 @@
-//! Computes HAProxy commands from the current and the desired state. Pure.
+//! Computes the HAProxy commands that turn its current state into the desired state. No I/O.
 //!
-//! A map entry leads from a ServicePort to a pool (a backend that exists from the start). The
-//! pool's first letter gives its traffic mode. Commands contain only names made here: text from the
-//! network is reduced to `a-z0-9-`, and addresses are typed values.
+//! HAProxy's port map assigns each ServicePort to a pool, which is a pre-allocated backend. The
+//! first letter of a pool's name gives its traffic mode. Commands are safe from injection, because
+//! they contain only names built in this module: text from the network is reduced to `a-z0-9-`, and
+//! addresses are typed values.
 //!
-//! An endpoint is identified by its name *and* its address. The server of an endpoint that is still
-//! wanted is never replaced, so it keeps its connections and its place in the rotation.
+//! An endpoint is identified by its name *and* its address. As long as an endpoint is wanted, its
+//! server is never replaced, so it keeps its connections and its place in the round robin.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -47,7 +48,8 @@ impl PoolKind {
     }
 }
 
-/// A backend that exists from HAProxy's start, initially empty.
+/// A HAProxy backend that is pre-allocated at startup, and stays empty until a service is assigned
+/// to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Pool {
     pub(super) kind: PoolKind,
@@ -140,9 +142,9 @@ pub(super) fn to_desired_backends(routes: &Routes) -> DesiredBackends {
         .collect()
 }
 
-/// Merges instances that share an address into one server, with the name of the first and their
-/// largest weight, as in the other data planes. Separate servers would count the address several
-/// times.
+/// Returns the servers for a route. Instances that share an address are merged into one server, as
+/// in the other data planes, because separate servers would give that address several shares of the
+/// traffic. The merged server has the first instance's name and the largest of the weights.
 fn desired_servers(route: &Route) -> BTreeSet<DesiredServer> {
     let mut by_address = BTreeMap::<SocketAddr, DesiredServer>::new();
     for endpoint in &route.endpoints {
@@ -279,10 +281,11 @@ pub(super) struct CommandPlan {
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
 }
 
-/// Computes the commands that bring HAProxy from `observed` to `wanted`.
+/// Computes the commands that bring HAProxy from the state `observed` to the state `wanted`.
 ///
-/// New servers are added before the port map points to their pool, and a port's map entry is
-/// removed before its last server. A ServicePort keeps its pool, even if all its endpoints change.
+/// New servers are added before the port map points to their pool. A port's map entry is removed
+/// before the port's last server is removed. A ServicePort keeps its pool, even if all its
+/// endpoints change.
 pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> CommandPlan {
     let mut plan = CommandPlan::default();
     let placed = assign_pools(observed, wanted, &mut plan.unplaced);
@@ -394,8 +397,10 @@ fn assign_pools(
 /// A free pool with its servers.
 type FreePool<'a> = (&'a Pool, &'a BTreeMap<String, ObservedServer>);
 
-/// Takes the best free pool: preferably one that already has the wanted servers but has lost its
-/// map entry, then an empty one, then one with servers that only finish their connections.
+/// Removes the best free pool from the lists and returns it. In order of preference, that is:
+/// 1. a pool that already has the wanted servers but has lost its entry in the port map;
+/// 2. an empty pool;
+/// 3. a pool whose servers are only finishing their connections.
 fn choose_pool<'a>(
     desired_backend: &DesiredBackend,
     empty: &mut Vec<FreePool<'a>>,
@@ -484,7 +489,8 @@ pub(super) fn state_after_plan(
         pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
         ..ObservedState::default()
     };
-    // Keep each port's pool and each server's name, if that pool also exists in the new HAProxy.
+    // Keep each port in its current pool, and keep the names of that pool's servers, provided that
+    // the new HAProxy has the pool too.
     for (port, values) in &observed.ports {
         let has = |name: &&String| {
             name.parse()
@@ -512,7 +518,8 @@ pub(super) fn state_after_plan(
 }
 
 impl ObservedState {
-    /// Applies a command to this state, as a HAProxy without connections would.
+    /// Simulates the effect of a command on this state, assuming that HAProxy has no open
+    /// connections.
     pub(super) fn apply(&mut self, command: &RuntimeCommand) {
         let mut server = |pool: &Pool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
             let servers = self.pools.get_mut(pool);

@@ -55,8 +55,9 @@ impl OpenPorts {
     }
 }
 
-/// Returns the ports at which HAProxy must not listen, because a container on this host publishes
-/// them or may be about to. A port with a route is kept until the container is known to publish it.
+/// Returns the ports on which HAProxy must not listen, because a container on this host publishes
+/// them or may be about to. A port that has a route is included only once a container is known to
+/// publish it.
 pub(in crate::haproxy) fn ports_needed_by_containers(view: &View) -> BTreeSet<u16> {
     let published = view.host.published.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);

@@ -33,12 +33,13 @@ const LAYOUT_FILE: &str = "layout.json";
 /// type and whose servers mostly support only HTTP/1.1.
 const GRPC_ACL_CONDITION: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
 
-/// Adds the path to an error.
+/// Returns a closure that converts an I/O error into a [`HaproxyError::Files`] for `path`.
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> HaproxyError {
     move |error| HaproxyError::Files(path.to_owned(), error)
 }
 
-/// Creates the directory, writable by the agent's user only: write access to it controls HAProxy.
+/// Creates HAProxy's runtime directory. Only the agent's user may write to it, because anyone with
+/// write access could control HAProxy.
 fn create_directory(dir: &Path) -> Result<(), HaproxyError> {
     let mut builder = fs::DirBuilder::new();
     builder
@@ -48,7 +49,8 @@ fn create_directory(dir: &Path) -> Result<(), HaproxyError> {
         .map_err(file_error(dir))
 }
 
-/// Locks the directory for one agent: two would revert each other's changes.
+/// Locks HAProxy's runtime directory, so that only one agent controls this HAProxy. Two agents
+/// would revert each other's changes.
 pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
     create_directory(dir)?;
     let path = dir.join(LOCK_FILE);
@@ -102,9 +104,9 @@ fn read_layout_in(generation: &Path) -> Option<StartupLayout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
-/// Returns the stored layout whose description is `description`. Both generation directories are
-/// searched: if a reload succeeded only after the agent had given up on it, HAProxy runs the files
-/// of the inactive generation.
+/// Returns the stored layout that has this `description`. Both alternating configuration
+/// directories are searched, because HAProxy may be running from the inactive one. That happens if
+/// a reload succeeded only after the agent had given up on it.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<StartupLayout> {
     let generations = [CURRENT_SYMLINK].into_iter().chain(ALTERNATING_CONFIG_DIRS);
     let mut layouts = generations.filter_map(|generation| read_layout_in(&dir.join(generation)));
@@ -165,22 +167,26 @@ fn render_global(layout: &StartupLayout) -> String {
         text += &format!("    nbthread {threads}\n");
     }
     if !layout.is_silent {
-        // The trailing `err` caps the severity. Otherwise a service without instances is logged as
-        // an emergency, which syslog prints on all terminals.
+        // The trailing `err` caps the severity of HAProxy's messages. Without the cap, HAProxy logs
+        // a service without instances as an emergency, which syslog prints on all terminals.
         text += "    log 127.0.0.1 local0 debug err\n    log 127.0.0.1 local1 notice err\n";
     }
-    // Raise `mworker-max-reloads`: since HAProxy 3.3, by default a worker is killed with its
-    // connections after 50 reloads. Where supported, give each gRPC stream its own server
-    // connection, so that a slow reader does not delay the others.
+    // Raise `mworker-max-reloads`, because since HAProxy 3.3 an old worker and its connections are
+    // by default killed after 50 reloads.
+    //
+    // On versions that support it, also give each gRPC stream its own server connection, so that a
+    // slow reader does not delay the other streams.
     text + ".if version_atleast(2.8)\n    tune.h2.be.max-concurrent-streams 1\n.endif\n    \
             mworker-max-reloads 2147483647\n    \
             stats socket unix@admin.sock mode 660 level admin expose-fd listeners\n    \
             stats timeout 1m\n\n"
 }
 
-/// Renders the single frontend for all ports. The map gives the pool of each port; connections to
-/// other ports are rejected. The client timeout is long because a gRPC client may be idle within a
-/// request; between requests the timeout is short.
+/// Renders the single frontend that serves all ports. It looks up each port's backend pool in the
+/// port map, and rejects connections to ports that are not in the map.
+///
+/// The client timeout is long, because a gRPC client may be idle within a request. A separate,
+/// short timeout applies between requests.
 fn render_frontend(layout: &StartupLayout) -> String {
     let mut text = String::from("frontend sidecar\n    mode tcp\n");
     for range in &layout.open {

@@ -27,7 +27,7 @@ pub(in crate::haproxy) struct WorkerIdentity {
     pub(in crate::haproxy) version: (u32, u32),
     /// The `description` in the worker's configuration.
     pub(super) description: String,
-    /// Whether the worker has no connection of a client.
+    /// Whether the HAProxy worker has no client connections.
     pub(super) is_idle: bool,
 }
 

@@ -26,7 +26,8 @@ pub(in crate::builtin) enum Affinity {
 #[derive(Debug)]
 pub(in crate::builtin) struct Stickiness {
     kind: StickyMode,
-    /// Name of the proxy's cookie. Each service has its own, since cookies do not tell ports apart.
+    /// Name of the proxy's session cookie. Each service uses a different name, because browsers
+    /// send the same cookies to all ports of a host.
     cookie: String,
 }
 
@@ -82,8 +83,8 @@ impl Stickiness {
             }
             StickyMode::Cookie(name) => find_cookie(fields, name)?,
             StickyMode::Header(name) => fields.values(name).next()?,
-            // This proxy has appended its direct client to X-Forwarded-For. Use the first entry:
-            // behind a reverse proxy, that is the end user.
+            // Use the first entry of X-Forwarded-For. Behind a reverse proxy, that entry is the end
+            // user. Otherwise it is the direct client, which this proxy has already appended.
             StickyMode::Client => without_port(
                 fields
                     .values("x-forwarded-for")
@@ -104,8 +105,9 @@ impl Stickiness {
     ) -> Option<&'static str> {
         (self.kind == StickyMode::OwnCookie).then(|| {
             match fields.values("x-forwarded-proto").next() {
-                // The client uses TLS (at a reverse proxy), so `Secure; SameSite=None` is possible.
-                // It keeps cross-site requests sticky too.
+                // The client uses TLS (terminated at a reverse proxy), so the cookie can have
+                // `Secure; SameSite=None`. With these attributes, browsers also send the cookie
+                // with cross-site requests.
                 Some(b"https" | b"wss") => "; Path=/; HttpOnly; Secure; SameSite=None",
                 _ => "; Path=/; HttpOnly",
             }
@@ -114,7 +116,7 @@ impl Stickiness {
 
     /// Returns the value of `Set-Cookie` for the instance with this token.
     pub(in crate::builtin) fn set_cookie_value(&self, token: u64, attributes: &str) -> String {
-        // Preallocated, since `format!` would grow the string several times.
+        // Preallocate the string, since `format!` would reallocate it several times.
         let mut cookie = String::with_capacity(
             self.cookie.len() + "=".len() + COOKIE_TOKEN_HEX_DIGITS + attributes.len(),
         );
@@ -189,8 +191,8 @@ impl RendezvousScore {
     /// share of the keys that is proportional to its weight.
     pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
-        // Avoid the logarithms where possible. They are needed only if one score has the higher
-        // hash and the other has the higher weight.
+        // Avoid computing logarithms where possible. They are needed only if one of the two
+        // candidates has the higher hash and the other has the higher weight.
         if self.weight == other.weight || has_higher_hash == (self.weight > other.weight) {
             return has_higher_hash;
         }

@@ -60,8 +60,8 @@ pub(super) struct EndpointPool {
 #[derive(Debug, Default)]
 struct PoolState {
     entries: Vec<PoolEntry>,
-    /// Endpoints that get only their existing sticky sessions: draining ones, and those on
-    /// unresponsive hosts.
+    /// Endpoints that serve only the clients that already have a sticky session with them. These
+    /// are draining endpoints, and endpoints on unresponsive hosts.
     sticky_only: Vec<PoolEntry>,
     /// Index in `entries` at which the next search starts: the one after the last selected
     /// endpoint.
@@ -210,7 +210,7 @@ impl EndpointPool {
             is_trial: false,
             // Use the longer connect timeout, so that one lost packet does not move the client's
             // session to another instance. An endpoint that has failed before gets the short
-            // timeout, unless it is the only one.
+            // timeout instead, provided that the pool has other endpoints.
             uses_long_timeout: entry.ejection.is_none() || inner.entries.len() == 1,
             is_sticky: true,
         })
@@ -297,8 +297,8 @@ impl EndpointPool {
         }
         let (mut at, (precedence, ..)) = first?;
         let (_, _, ejected_until) = precedence;
-        // Compare loads only if both endpoints are equally available, and never for a retry, which
-        // goes to the endpoint that responded most recently.
+        // Compare the loads of the two candidates only if both are equally available. Skip the
+        // comparison for a retry, which always goes to the endpoint that responded most recently.
         if let Some((next, (precedence_of_next, ..))) = second
             && !is_retry
             && ejected_until.is_none()
@@ -316,7 +316,8 @@ impl EndpointPool {
         self.clear_ejection(selected);
     }
 
-    /// Counts a connection whose result is not known, as with UDP.
+    /// Counts a connection to the endpoint without recording a success or failure. This is for
+    /// protocols such as UDP, where the result is unknown.
     pub(super) fn count_connection(&self, selected: &SelectedEndpoint) {
         selected.endpoint.total.fetch_add(1, Relaxed);
     }
@@ -361,7 +362,8 @@ impl EndpointPool {
         )
     }
 
-    /// Returns the reserve endpoints if a regular endpoint is available, and none otherwise.
+    /// Returns the reserve (failover) endpoints if they are not needed, because a regular endpoint
+    /// is available. Otherwise returns an empty list.
     pub(super) fn unneeded_failover_endpoints(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
@@ -409,6 +411,7 @@ impl EndpointPool {
 
 impl PoolState {
     /// Selects the endpoint at index `at`: advances the round robin and counts an open connection.
+    /// `last` means that no other endpoint is left to try.
     fn select(&mut self, at: usize, last: bool, now: Instant) -> SelectedEndpoint {
         self.next = at + 1;
         let reached = self.entries[at].progress.max(self.progress);
@@ -438,8 +441,8 @@ impl PoolState {
         one.load_cost(max_weight, now) > LOAD_RATIO_MAX * other.load_cost(max_weight, now)
     }
 
-    /// Returns the pool entry of a selected endpoint, unless it was removed (and perhaps added
-    /// again) since.
+    /// Returns the pool entry of a selected endpoint. Returns `None` if the endpoint has been
+    /// removed from the pool since it was selected, even if it was added again later.
     fn find_entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
         self.entries
             .iter_mut()
@@ -465,9 +468,9 @@ impl PoolEntry {
         let length = match self.ejection {
             None => EJECTION_TIME_MIN,
             Some(ejection) if trial => (ejection.length * 2).min(EJECTION_TIME_MAX),
-            // The endpoint is already ejected, and this was not its trial connection, so do not
-            // extend the ejection. The failed connection either began before the ejection, or had
-            // no other endpoint left.
+            // The endpoint is already ejected, and the failed connection was not its trial
+            // connection, so do not extend the ejection. That connection either began before the
+            // ejection, or was sent here because no other endpoint was left.
             Some(_) => return,
         };
         self.ejection = Some(Ejection {
@@ -477,8 +480,8 @@ impl PoolEntry {
         self.endpoint.ejections.fetch_add(1, Relaxed);
     }
 
-    /// Load of the endpoint: see [`Upstream::load_cost`]. `heaviest` is the largest weight among
-    /// the compared endpoints.
+    /// Returns the endpoint's load, as defined by [`Upstream::load_cost`]. `max_weight` is the
+    /// largest weight among the endpoints that are being compared.
     fn load_cost(&self, max_weight: f64, now: Instant) -> f64 {
         self.endpoint
             .load_cost(f64::from(self.weight) / max_weight, now)
@@ -508,7 +511,8 @@ impl SelectedEndpoint {
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
     pub(super) fn reselect(endpoint: Arc<Upstream>) -> Option<Self> {
-        // Incremented even for a retired endpoint, since dropping `selected` decrements the count.
+        // Increment the count of open connections even if the endpoint has left the route, since
+        // dropping `selected` always decrements it.
         endpoint.open.fetch_add(1, Relaxed);
         let selected = Self {
             endpoint,

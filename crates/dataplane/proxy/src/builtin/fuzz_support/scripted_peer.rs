@@ -12,7 +12,7 @@ use std::{
 
 use tokio::net::TcpStream;
 
-/// Returns the two ends of a new connection. Neither blocks.
+/// Returns the two ends of a new connection, both in non-blocking mode.
 pub(in crate::builtin) fn connection() -> (TcpStream, UnixStream) {
     let (near, far) = UnixStream::pair().expect("two descriptors");
     for end in [&near, &far] {

@@ -123,7 +123,8 @@ impl AsyncWrite for CountedStream {
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // A plain write with a small copy costs less than a vectored write in the kernel.
+        // For small writes, copying the slices into one buffer for a plain write is cheaper than a
+        // vectored write system call.
         let length: usize = bytes.iter().map(|slice| slice.len()).sum();
         let polled = match (bytes, &mut self.stream) {
             ([only], link) => link.socket().poll_write(cx, only),

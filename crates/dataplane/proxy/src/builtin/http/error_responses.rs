@@ -138,9 +138,9 @@ impl ProxyError {
         fields.into_iter().chain(retry_after)
     }
 
-    /// Returns whether the client caused the error. Its connection cannot be reused then: the rest
-    /// of the request would be read as the next one, or the next request could be just as
-    /// malformed.
+    /// Returns whether the client caused the error. In that case the client's connection cannot be
+    /// reused: the rest of this request would be read as a new request, or the next request could
+    /// be just as malformed.
     pub(super) fn is_client_error(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::ClientBroken)
     }

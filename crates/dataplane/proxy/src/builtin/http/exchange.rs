@@ -59,7 +59,8 @@ pub(super) trait ClientSide: Send {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
     /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
-    /// the client and yields `None`. The final head may overwrite the request in `out`.
+    /// the client and yields `None`. For the final head, this method may overwrite the buffer
+    /// `out`, which holds the encoded request until then.
     fn read_head(
         &mut self,
         bytes: &[u8],
@@ -81,9 +82,11 @@ pub(super) trait ClientSide: Send {
 pub(super) trait EndpointSide<C> {
     /// Head of the final response.
     type Head;
-    /// Whether the connection also carries other requests. If so, the endpoint's host is always
-    /// monitored for loss. If not, it is monitored only when another endpoint could serve the
-    /// request, so that a short network outage does not abort the request.
+    /// Whether the connection to the endpoint also carries other requests.
+    ///
+    /// On a multiplexed connection, the proxy always watches for the loss of the endpoint's host.
+    /// On other connections it watches only if another endpoint could serve the request, so that a
+    /// short network outage does not abort a request that has nowhere else to go.
     const IS_MULTIPLEXED: bool;
 
     /// Returns ready once the request head has been written to the endpoint's connection.
