@@ -1,4 +1,4 @@
-//! Detects a lost host, as opposed to an instance that has exited.
+//! Tells a host that is down or unreachable apart from an instance that has merely exited.
 
 use std::{io, net::SocketAddr, time::Duration};
 

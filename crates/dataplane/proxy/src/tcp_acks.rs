@@ -1,6 +1,6 @@
 //! Reads the ACK state of TCP connections through sock_diag(7). This distinguishes a host that is
-//! gone from an instance that merely does not read, whose kernel still sends ACKs.
-//! `TCP_USER_TIMEOUT` would close connections to both.
+//! gone from an instance that has merely stopped reading, whose kernel still sends ACKs.
+//! `TCP_USER_TIMEOUT` cannot be used for this, since it would close the connection in both cases.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
@@ -10,7 +10,7 @@ use net::linux::{
 };
 use tokio::net::TcpStream;
 
-/// Interval between checks of one connection.
+/// Interval at which a connection's ACK state is checked for a lost peer.
 const ACK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A peer may count as lost after this time without an ACK. Most interruptions of a network are
 /// over by then.
@@ -82,8 +82,8 @@ fn read_acks(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
 /// The kernel's ACK and retransmission state of one TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TcpAckState {
-    /// Number of retransmissions without an acknowledgement, or of probes while the peer accepts no
-    /// data.
+    /// Number of unacknowledged retransmissions. While the peer's receive window is full, the
+    /// number of unanswered window probes instead.
     retransmissions: u8,
     /// Number of segments without an acknowledgement.
     in_flight: u32,

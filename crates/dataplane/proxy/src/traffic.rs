@@ -53,7 +53,8 @@ pub struct EndpointTraffic {
     pub failed: Option<u64>,
     /// Sum of the endpoint's response times, in milliseconds.
     pub sum_ms: Option<f64>,
-    /// Whether the endpoint is ejected: selected last because it does not respond.
+    /// Whether the endpoint is ejected from load balancing because it does not respond. An ejected
+    /// endpoint is tried only after all others.
     pub avoided: bool,
 }
 

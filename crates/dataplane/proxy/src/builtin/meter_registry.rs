@@ -215,9 +215,9 @@ impl SourceMeters {
         entry.meter.clone()
     }
 
-    /// Removes a source's meter from `current`, so that its next connection gets a new one. The old
-    /// meter keeps the time of its last connection, from which the agent finds the container that
-    /// had the source address.
+    /// Removes a source's meter from `current`, so that the source's next connection gets a new
+    /// meter. The old meter keeps the time of its last connection. The agent uses that time to find
+    /// the container that had the source address.
     fn retire_meter(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;

@@ -34,11 +34,11 @@ use crate::{
     plane::{CheckSchedule, Counters, NextCheckTime, Plane, Report},
 };
 
-/// When the proxy runs inside the agent's process, it may use the file descriptor limit divided by
-/// this number.
+/// When the proxy runs inside the agent's process, it may use only one in this many of the
+/// process's file descriptors.
 pub(super) const IN_AGENT_FD_SHARE_DIVISOR: usize = 4;
-/// Initial and maximum backoff for early retries to open a port. After those, each periodic check
-/// retries.
+/// Initial and maximum backoff between the first retries after a port has failed to open. Later
+/// retries happen at each periodic check.
 const BIND_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BIND_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle client connections stay open. This gives active clients
@@ -52,9 +52,9 @@ pub struct ListenerHandover {
     /// Listening sockets inherited from the previous plane. Those that the first routes do not use
     /// are closed.
     pub inherited: ListeningSockets,
-    /// Channel on which the plane passes its sockets to its successor when it stops, unless this
-    /// host leaves the cluster. The plane then runs until its last connection closes, however long
-    /// that takes.
+    /// When this plane stops, it sends its listening sockets to the next plane on this channel. It
+    /// then keeps running until its last connection closes, however long that takes. No sockets are
+    /// sent if this host is leaving the cluster.
     pub successor_tx: oneshot::Sender<ListeningSockets>,
     /// Cancelled when the successor has opened its own sockets for the ports that are steered or
     /// redirected.
@@ -65,7 +65,8 @@ pub struct ListenerHandover {
     /// Cancelled when a stateful service in this plane's routes gets a new home (the host that has
     /// its data).
     pub home_moved: CancellationToken,
-    /// Cancel this to limit the wait for open connections to the drain timeout.
+    /// Cancelling this token ends the unlimited wait for open connections after a hand-over. They
+    /// then get only the drain timeout to finish.
     pub stop: CancellationToken,
 }
 
@@ -162,8 +163,9 @@ impl Plane for BuiltinPlane {
 }
 
 impl BuiltinPlane {
-    /// Creates a plane for the address `bind`. With a `handover` the plane has its own process and
-    /// may use all of its file descriptors. Otherwise it uses only a share.
+    /// Creates the built-in proxy for the address `bind`. A `handover` means that the proxy runs in
+    /// its own process, so it may use all of the process's file descriptors. Otherwise it runs
+    /// inside the agent and uses only a share of them.
     pub fn new(
         options: &BuiltinOptions,
         bind: IpAddr,
@@ -193,8 +195,9 @@ impl BuiltinPlane {
         }
     }
 
-    /// Also serves each open port at this second address, if the machine has it. Only for a plane
-    /// that does not hand its sockets over.
+    /// Makes the proxy also serve each open port at the address `secondary_bind`, if the machine
+    /// has that address. Use this only for a proxy that will not hand its sockets over to a
+    /// successor.
     #[must_use]
     pub fn with_secondary_address(mut self, secondary_bind: IpAddr) -> Self {
         self.ports.secondary_bind = Some(secondary_bind);
@@ -217,7 +220,8 @@ impl BuiltinPlane {
         GuestTunnels(self.shared.tunnels.clone())
     }
 
-    /// Returns the counters of calls.
+    /// Returns the registry that counts this proxy's calls (requests, connections and UDP
+    /// sessions).
     pub fn meters(&self) -> CallMeterRegistry {
         self.shared.meters.clone()
     }
@@ -274,7 +278,7 @@ impl BuiltinPlane {
         self.publish_status_of_ports(&numbers);
     }
 
-    /// Publishes the status of these ports, and that of the plane.
+    /// Publishes the plane's status, with fresh values for the ports in `numbers`.
     fn publish_status_of_ports(&self, numbers: &[PortKey]) {
         let now = Instant::now();
         let published = self.status_tx.borrow().clone();

@@ -158,7 +158,8 @@ impl ProxyState {
         tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
-    /// Logs a recovery message once accepts no longer fail, or clients no longer wait for capacity.
+    /// Logs that an earlier problem is over: either accepting connections works again, or clients
+    /// no longer have to wait for capacity.
     pub(super) fn log_recovery(&self, now: Instant) {
         if let Some(failures) = lock(&self.accept_failure_log).take_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");

@@ -29,15 +29,15 @@ pub(super) const HOST_LOSS_DETECTION_DELAY: Duration = Duration::from_millis(300
 /// `TCP_USER_TIMEOUT` while an endpoint's host is monitored: after this time without an ACK, the
 /// request goes to another endpoint.
 const HOST_LOSS_TCP_USER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The shortest keep-alive times that the kernel allows: a vanished host that has acknowledged a
-/// request is detected within 2 s.
+/// The shortest keep-alive times that the kernel allows. If a host acknowledges a request and then
+/// vanishes, the probes detect that within 2 s.
 const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));
 
-/// Disables Nagle's algorithm and enables TCP keep-alive. With `unheard_max`, dead peers are
-/// detected sooner: it is passed to [`set_user_timeout`]. Errors are only logged, since a socket
-/// that rejects these options also fails on its first read or write.
+/// Disables Nagle's algorithm and enables TCP keep-alive. A `user_timeout` makes the kernel detect
+/// dead peers sooner: see [`set_user_timeout`]. Errors are only logged, since a socket that rejects
+/// these options also fails on its first read or write.
 pub(super) fn set_socket_options(stream: &TcpStream, user_timeout: Option<Duration>) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set options of a socket");
@@ -64,7 +64,7 @@ pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
     }
 }
 
-/// Sets `TCP_USER_TIMEOUT`: the connection fails when the peer accepts no data for `unheard_max`.
+/// Sets `TCP_USER_TIMEOUT`: the connection fails when the peer accepts no data for `user_timeout`.
 /// `None` selects the system's default, about 15 minutes on Linux. The timeout detects a lost peer,
 /// but also hits a live peer that stops reading, once its receive buffer is full.
 pub(super) fn set_user_timeout(stream: &TcpStream, user_timeout: Option<Duration>) {

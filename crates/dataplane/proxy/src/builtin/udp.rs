@@ -49,8 +49,8 @@ use routes::Destination;
 
 /// Time without a datagram after which a session ends.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Idle timeout of a session whose client has sent only one datagram, such as a DNS query, or whose
-/// datagrams now go to the next proxy.
+/// Shorter idle timeout for two kinds of session: those whose client has sent only one datagram
+/// (such as a DNS query), and those whose port has been handed over to the next proxy.
 pub(super) const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
 pub(super) const NEAR_CAPACITY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
 /// part takes memory.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum number of buffers per system call.
+/// Maximum number of receive buffers that one system call fills.
 const BUFFERS_PER_SYSCALL: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
@@ -200,8 +200,8 @@ fn allow_fragments(socket: &UdpSocket) {
     let _ = socket;
 }
 
-/// Sets [`SOCKET_BUFFER_BYTES`]. Without the privilege `CAP_NET_ADMIN`, the system's maximum
-/// applies.
+/// Sets the socket's kernel buffer size to [`SOCKET_BUFFER_BYTES`]. Without the privilege
+/// `CAP_NET_ADMIN`, the kernel caps the size at the system's maximum.
 fn enlarge_buffers(socket: &UdpSocket) {
     #[cfg(target_os = "linux")]
     {
@@ -552,7 +552,8 @@ pub(super) fn send_to_instance(
     SockRef::from(socket).send(datagram)
 }
 
-/// Fails if the peer's host has refused a datagram.
+/// Takes the socket's pending error, and returns it if there is one. This is how the kernel reports
+/// that the peer's host has refused a datagram.
 pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
     let checked = socket.try_io(Interest::ERROR, || match socket.take_error()? {
         Some(error) => Err(error),
@@ -565,8 +566,8 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Reads one reply from an instance and calls `pass` with it. Fails with `WouldBlock` if there is
-/// none.
+/// Reads one reply from an instance and calls `on_reply` with it. Fails with `WouldBlock` if there
+/// is none.
 pub(super) fn receive_reply(socket: &UdpSocket, on_reply: impl FnOnce(&[u8])) -> io::Result<()> {
     REPLY_BUFFER.with_borrow_mut(|buffer| {
         socket
@@ -714,8 +715,8 @@ impl ReplyRelay {
         }
     }
 
-    /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused
-    /// a datagram. Cancel safe.
+    /// Waits for one reply from the endpoint and sends it to the client. Fails if no reply can be
+    /// read, or if the endpoint has refused a datagram. Cancel safe.
     async fn relay_one_reply(&self, association: &EndpointAssociation) -> io::Result<()> {
         let on_reply = |reply: &[u8]| {
             self.session.slot.record_datagram(Instant::now());

@@ -104,8 +104,9 @@ impl InstanceName {
         Some(Self::from_endpoint(route, endpoint))
     }
 
-    /// Returns the instance to which the calls to `address` between two counter readings belong,
-    /// given the routes at both readings.
+    /// Returns the instance that handled the calls to `address` between two counter readings.
+    /// `routes` holds the routes at the time of each reading. Returns `None` if the instance is
+    /// unknown or ambiguous.
     pub fn at_address_across_readings(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
@@ -118,9 +119,9 @@ impl InstanceName {
         Self::if_unambiguous(earlier, current)
     }
 
-    /// Returns the instance that had an address at either of two counter readings. `None` if the
-    /// readings show different instances, since a per-address counter cannot tell their calls
-    /// apart.
+    /// Takes the instances that had one address at two counter readings, and returns the one to
+    /// credit with the calls in between. Returns `None` if they are different instances, since a
+    /// per-address counter cannot tell their calls apart.
     pub fn if_unambiguous(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
@@ -132,7 +133,7 @@ impl InstanceName {
 /// Origin of calls, as far as the data plane knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallSource {
-    /// Any client: the data plane does not tell them apart.
+    /// The source is unknown, because the data plane does not tell its clients apart.
     #[default]
     Unknown,
     /// Processes on this host.
@@ -141,8 +142,8 @@ pub enum CallSource {
     Address {
         /// Address of the client.
         ip: IpAddr,
-        /// Time of the client's last new connection. It identifies the container, since Docker
-        /// reuses IP addresses.
+        /// Time of the client's last new connection. Docker reuses IP addresses, so this time is
+        /// needed to tell which container had `ip`.
         connected: SystemTime,
     },
     /// Processes in the cgroup (v2) with this ID.

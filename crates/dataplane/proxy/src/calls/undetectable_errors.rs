@@ -25,8 +25,8 @@ const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
 impl UndetectableErrors {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
-    /// The kinds of errors that older agents do not count. Assumed for an agent that reports no
-    /// such set.
+    /// The kinds of errors that older agents do not count. This value is assumed for any agent that
+    /// does not report its undetectable errors.
     pub const UNCOUNTED_BY_OLDER_AGENT: Self = Self(1 << 0);
     /// The kernel data plane detects no errors at all.
     pub const ALL_KERNEL_PLANE_ERRORS: Self = Self(1 << 1);

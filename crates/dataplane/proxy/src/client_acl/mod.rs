@@ -43,7 +43,7 @@ pub struct ClientAcl {
 }
 
 impl ClientAcl {
-    /// Creates an ACL that admits this host, its containers, and the `named` clients.
+    /// Creates an ACL that admits this host, its containers, and the `allowed` clients.
     pub fn new(allowed: &[AllowedClient]) -> Self {
         Self {
             allowed_clients: allowed.to_vec(),

@@ -1,4 +1,4 @@
-//! Whether the route of one port is private, and the clients that it has refused.
+//! Tracks whether the route of one port is private, and which clients were refused at that port.
 
 use std::{
     net::IpAddr,
@@ -26,9 +26,10 @@ pub struct PortAccessState {
 }
 
 impl PortAccessState {
-    /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The port
-    /// counts as private for as long as a private endpoint can be selected, so callers must check
-    /// [`Self::is_private`] after selecting.
+    /// Sets whether the port's route is private, and calls `replace_endpoints` to install the
+    /// route's endpoints. The port counts as private for as long as an endpoint of a private route
+    /// can be selected. Callers must therefore check [`Self::is_private`] after selecting an
+    /// endpoint, not before.
     pub fn apply_route(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();

@@ -111,9 +111,9 @@ impl<K: RoutingSource> RouteCache<K> {
     }
 }
 
-/// Indexes the interfaces. A bridge without any attached interface is left out, because only an
-/// attached interface shows whether it is a container bridge. The kernel is then queried again when
-/// the bridge has a client.
+/// Returns the interfaces by index. A bridge with nothing attached is left out, because only its
+/// attached interfaces show whether it is a container bridge. Leaving it out makes the cache query
+/// the kernel again when a client arrives on that bridge.
 fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
     let is_decided = |interface: &&Interface| {
         interface.kind != "bridge"

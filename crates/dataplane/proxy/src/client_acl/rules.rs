@@ -41,8 +41,9 @@ impl ClientAddress {
         self.address.ip().to_canonical()
     }
 
-    /// Returns whether the client can be recognised as a process on this host without a system
-    /// call. That is true for most clients that connect to the proxy's `bind` address.
+    /// Returns whether the client's IP address alone shows that it is a process on this host, so
+    /// that no system call is needed. That is true for most clients that connect to the proxy's
+    /// `bind` address.
     pub fn is_local_by_address(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
@@ -111,8 +112,8 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
         if self.is_in_allowed_network() && self.next_hop()?.interface() == Some(index) {
             return Ok(true);
         }
-        // If this host sends a datagram to itself, the kernel reports as its arrival interface the
-        // one that has the destination address.
+        // If this host sends a datagram to itself, the kernel reports that it arrived on the
+        // interface that has the destination address.
         let destination = arrival.destination.to_canonical();
         let interface = self.topology.interface(index, self.host)?;
         let has_destination =

@@ -107,8 +107,9 @@ impl Redirects {
         self.last_udp.get(&port).copied()
     }
 
-    /// Redirects exactly these ports to their targets. Unless the table `is_required`, it is
-    /// created only if other programs use NAT too. The [`SteeringGuard`] gets the `steered` ports.
+    /// Replaces the redirected ports with those in `targets`. If `is_required` is false, the
+    /// nftables table is created only if other programs use NAT too. The `steered` ports are passed
+    /// to the [`SteeringGuard`].
     pub(crate) fn set_targets(
         &mut self,
         targets: RedirectTargets,
@@ -140,8 +141,9 @@ impl Redirects {
         }
     }
 
-    /// Waits until any process has changed nf_tables. The caller should then check the table, since
-    /// Docker's DNAT rules may take the clients until it is repaired. Cancel safe.
+    /// Waits until any process has changed the nftables rules. The caller should then check the
+    /// redirect table and repair it if needed. While the table is damaged, Docker's DNAT rules may
+    /// take the clients. Cancel safe.
     pub(crate) async fn wait_for_firewall_change(&mut self) {
         match &mut self.changes {
             Some(changes) => changes.next().await,
@@ -180,8 +182,9 @@ impl Redirects {
         self.last_error.clone()
     }
 
-    /// Removes all redirects, unless the next proxy has already replaced them. Also deletes stale
-    /// UDP conntrack entries, so that existing senders are routed by whichever rules remain.
+    /// Removes all redirects, unless the next proxy has already replaced the table. Also deletes
+    /// stale UDP conntrack entries, so that the next datagrams of existing senders follow whichever
+    /// NAT rules remain.
     pub(crate) async fn clear_redirects(&mut self) {
         self.cleanup_tx = None;
         self.changes = None;
@@ -211,8 +214,8 @@ impl Redirects {
     /// this table's ports.
     fn has_nat_chains(&self) -> bool {
         let tables = tables_with_chain("nat");
-        // The redirect table exists already: either a previous proxy left it, and its connections
-        // may need it, or a firewall has restored it from a file.
+        // Keep the redirect table if it already exists. Either a previous proxy left it, and that
+        // proxy's connections may still need it, or a firewall has restored it from a file.
         if tables.contains(&self.name) {
             return true;
         }

@@ -73,8 +73,8 @@ impl SteeringGuard {
         self.update_and_repair_table();
     }
 
-    /// Adds the steered ports on which another process now listens to the table, and repairs the
-    /// table if another process has changed it.
+    /// Finds the steered ports on which another process now listens, and adds them to the guard
+    /// table. Also repairs the table if another process has changed it.
     pub(super) fn update_and_repair_table(&mut self) {
         self.find_ports_with_other_listeners();
         let Some(table) = &mut self.table else {

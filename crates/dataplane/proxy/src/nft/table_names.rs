@@ -7,8 +7,9 @@ pub fn table_name(gossip_port: u16) -> String {
     format!("sidecar_{gossip_port}")
 }
 
-/// Returns the comment for a proxy's nftables rules. Its process ID distinguishes this proxy's
-/// table from that of the next proxy, which may otherwise be identical.
+/// Returns the comment that this proxy attaches to its nftables rules. The comment contains the
+/// process ID, which distinguishes this proxy's table from the otherwise identical table of the
+/// next proxy.
 pub fn owner_comment() -> String {
     format!("sidecar: service ports of proxy {}", std::process::id())
 }

@@ -13,8 +13,8 @@ use crate::{
 
 /// Provides the call and traffic counters of one data plane.
 pub trait Counters: Debug + Send + Sync {
-    /// Adds the data plane's per-endpoint counters to the traffic, within 2 s. Not needed for
-    /// counters that its status already contains.
+    /// Adds the data plane's per-endpoint counters to `traffic`. Must complete within 2 s. A data
+    /// plane whose status already contains these counters need not implement this.
     fn add_traffic<'a>(
         &'a self,
         _routes: &'a Routes,
@@ -23,8 +23,8 @@ pub trait Counters: Debug + Send + Sync {
         Box::pin(async {})
     }
 
-    /// Returns the calls since the last reading, or an error message, within 2 s. There must be
-    /// only one reader.
+    /// Returns the calls since the last reading, or an error message. Must complete within 2 s.
+    /// Only one task may call this, since each call is returned only once.
     fn take_calls<'a>(
         &'a self,
         context: CounterReadContext<'a>,

@@ -31,8 +31,8 @@ pub use self::{
     status::PlaneDetail,
 };
 
-/// Time at which a data plane needs an extra check, before the next periodic one. Any check that
-/// runs earlier cancels the request.
+/// The time at which a data plane asks for an extra check, before the next periodic one; `None` if
+/// it needs none. Any check that runs earlier cancels the request.
 pub type NextCheckTime = Option<Instant>;
 
 /// A data plane: something that carries service traffic, such as the built-in proxy or HAProxy. Its
@@ -51,8 +51,8 @@ pub trait Plane: Send + 'static {
     /// failed steps. May be called before the first `apply`.
     fn check_and_repair(&mut self) -> impl Future<Output = NextCheckTime> + Send;
 
-    /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
-    /// takes over.
+    /// Stops controlling the data plane. If `leaving` is set, this host is leaving the cluster.
+    /// Otherwise the next agent will take the data plane over.
     fn shut_down(self, leaving: bool) -> impl Future<Output = ()> + Send;
 
     /// Returns the data plane's current report: the routes that it serves, its error and its
@@ -64,8 +64,8 @@ pub trait Plane: Send + 'static {
         None
     }
 
-    /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be
-    /// cancel safe.
+    /// Waits for an event that comes from the data plane itself, such as its process confirming a
+    /// change. Must be cancel safe.
     fn wait_for_event(&mut self) -> impl Future<Output = NextCheckTime> + Send {
         std::future::pending()
     }
@@ -102,7 +102,8 @@ impl Default for CheckSchedule {
 /// Runs the control loops of one process's data planes, and holds the channels that they share.
 #[derive(Debug, Clone)]
 pub struct PlaneRunner {
-    /// Newest routing update. The last one stays in force when the sender is dropped.
+    /// Receives the newest routing update. If the sender is dropped, the last update stays in
+    /// force.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Newest report of each data plane.
     pub reports: Reports,
@@ -113,8 +114,8 @@ pub struct PlaneRunner {
     pub leaving: CancellationToken,
     /// Cancel this to end the control loops and shut the data planes down.
     pub shutdown: CancellationToken,
-    /// Whether the data planes' problems are added to this process's list of problems. False in a
-    /// worker process, whose agent reports them.
+    /// Whether the data planes' problems are added to this process's list of problems. It is
+    /// `false` in a worker process, because the worker's agent reports the problems instead.
     pub reports_problems: bool,
 }
 
@@ -134,8 +135,8 @@ impl PlaneRunner {
         }
     }
 
-    /// Publishes the first report of `plane`, and returns the task that drives it until the
-    /// shutdown.
+    /// Publishes the first report of `plane`. Returns the future that runs the plane's control loop
+    /// until shutdown.
     pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
         self.reports.set_counters(P::NAME, plane.counters());
         self.reports.publish(P::NAME, plane.report());
@@ -199,15 +200,16 @@ impl PlaneRunner {
         plane.shut_down(self.leaving.is_cancelled()).await;
     }
 
-    /// Publishes the report and its problems. Returns whether a step has failed.
+    /// Publishes the plane's report and its problems. Returns whether the plane's last operation
+    /// failed.
     fn publish_report<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
         let report = plane.report();
         let has_failed = report.error.is_some();
         if self.reports_problems {
             reporter.set(report.error.iter().cloned().chain(report.detail.problems()));
         }
-        // Register every time, since the counters may have been replaced, as after the restart of a
-        // worker.
+        // Register the counters again with every report, since the plane may have replaced them,
+        // for example after its worker process restarted.
         self.reports.set_counters(P::NAME, plane.counters());
         self.reports.publish(P::NAME, report);
         has_failed

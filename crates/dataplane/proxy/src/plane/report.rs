@@ -128,7 +128,7 @@ impl Reports {
         lock(&self.counters).values().cloned().collect()
     }
 
-    /// Returns a receiver that wakes when served routes or problems change.
+    /// Returns a receiver that is notified when a data plane's served routes or problems change.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, Report>> {
         self.reports_tx.subscribe()
     }
@@ -212,8 +212,8 @@ impl Reports {
         all
     }
 
-    /// Returns the calls of all data planes since the last reading, and the reason if one of them
-    /// cannot be read.
+    /// Returns the calls that all data planes have counted since the last reading. Also returns an
+    /// error message if the counters of a data plane could not be read.
     pub async fn take_calls(
         &self,
         context: CounterReadContext<'_>,

@@ -75,8 +75,9 @@ impl fmt::Debug for Steering {
 impl Steering {
     /// Attaches the BPF program to this network namespace. It steers no port yet.
     pub(crate) fn attach(bind: IpAddr) -> Result<Self, KernelError> {
-        // The loader parses all kernel types (BTF), 20 MB in small allocations. A separate thread
-        // has its own heap, so this does not fragment the memory used for requests.
+        // Load the program on a separate thread, which has its own heap. The loader parses all
+        // kernel types (BTF), which takes 20 MB in small allocations and would otherwise fragment
+        // the heap that serves requests.
         std::thread::scope(|scope| {
             let loader = std::thread::Builder::new().spawn_scoped(scope, || Self::load(bind))?;
             let loaded = loader.join();
@@ -116,8 +117,8 @@ impl Steering {
     /// Opens a socket that gets the connections for `port`.
     pub(crate) fn listen(&mut self, port: u16, backlog: i32) -> io::Result<TcpListener> {
         let socket = reuse_port_socket(self.address)?;
-        // Accepted connections inherit `SO_REUSEADDR`, so they do not keep a server from binding
-        // their port number.
+        // Set `SO_REUSEADDR`, which accepted connections inherit. Otherwise those connections would
+        // keep another server from binding the service's port number.
         socket.set_reuse_address(true)?;
         socket.listen(backlog)?;
         socket.set_nonblocking(true)?;
@@ -145,8 +146,9 @@ impl Steering {
         self.markers.len()
     }
 
-    /// Sets the ports whose connections the BPF program refuses while they have no socket.
-    /// Otherwise those connections would reach any process that listens on the same port number.
+    /// Sets the ports for which the BPF program refuses connections while the proxy has no socket
+    /// for them. Otherwise those connections would reach any process that listens on the same port
+    /// number.
     pub(crate) fn set_refused_ports(&mut self, ports: BTreeSet<u16>) -> io::Result<()> {
         let changed = self.refused_ports.symmetric_difference(&ports);
         let words: BTreeSet<u16> = changed.map(|port| port / PORTS_PER_BITMAP_WORD).collect();

@@ -179,7 +179,7 @@ impl ComposeFiles {
         [&self.user_files[..], &[last.to_owned()]].concat()
     }
 
-    /// Whether `COMPOSE_FILE` names this file.
+    /// Whether the variable `COMPOSE_FILE` lists the override file `target`.
     pub fn is_in_compose_file_variable(&self, target: &OverrideFile) -> bool {
         let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();
         matches!(&self.selection, FileSelection::Variable(listed) if listed.iter().any(is_target))
@@ -191,7 +191,8 @@ impl ComposeFiles {
         self.selection == FileSelection::DefaultNames && self.user_files.len() > 1
     }
 
-    /// Whether Compose needs `-f` to read this file, judging by its name and location.
+    /// Whether Compose reads the override file `target` only if it is passed with `-f`, judging by
+    /// the file's name and location.
     pub fn needs_file_flag(&self, target: &OverrideFile) -> bool {
         match self.selection {
             FileSelection::DefaultNames => {
@@ -202,7 +203,7 @@ impl ComposeFiles {
         }
     }
 
-    /// Whether `docker compose` without flags reads this file.
+    /// Whether `docker compose` reads the override file `target` even without any flags.
     pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
         !self.needs_file_flag(target)
             || (Self::is_default_name(&target.path) && self.has_only_main_file())
@@ -251,8 +252,9 @@ pub(crate) fn temporary_override_name(process: &str) -> String {
 
 impl OverrideFile {
     /// Writes the override file's `text` to a temporary file. The labels in `text` may contain
-    /// variable values, so the file gets the owner and mode of the env file. If variables were
-    /// forwarded from a shell, only its owner can read it.
+    /// variable values, so the temporary file gets the same owner and mode as the project's env
+    /// file. If variables were forwarded from the user's shell, the temporary file is readable only
+    /// by its owner.
     pub fn write_draft(&self, text: &str, files: &ComposeFiles) -> Result<DraftFile, Error> {
         let name = temporary_override_name(&std::process::id().to_string());
         let write = || -> io::Result<DraftFile> {
@@ -289,8 +291,8 @@ fn read_placement(path: &Path) -> Option<Placement> {
     Placement::from_override_file(&user_file::read(path, COMPOSE_FILE_BYTES_MAX).ok()?)
 }
 
-/// Whether a file is sidecar's override file, or will be: `COMPOSE_FILE` may name it before it
-/// exists.
+/// Whether `path` is that of sidecar's override file. The file need not exist, since `COMPOSE_FILE`
+/// may name it before it is written.
 fn is_sidecar_override(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     read_placement(path).is_some()

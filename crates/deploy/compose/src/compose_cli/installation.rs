@@ -1,5 +1,6 @@
-//! Fingerprints the installed Compose binaries. While those are unchanged, so are Compose's version
-//! and config hashes.
+//! Computes fingerprints of the installed Compose binaries. As long as the fingerprints are
+//! unchanged, Compose reports the same version and computes the same config hashes, so these can be
+//! cached.
 
 use std::{env, fs, path::PathBuf};
 
@@ -14,8 +15,8 @@ const PLUGIN_DIRECTORIES: [&str; 4] = [
     "/usr/libexec/docker/cli-plugins",
 ];
 
-/// Returns the fingerprints of all binaries that may be Compose, or `None` if it may be installed
-/// elsewhere, as in a snap.
+/// Returns the fingerprints of all binaries that may be Compose. Returns `None` if Compose may be
+/// installed in an unknown location, such as a snap.
 pub(super) fn binary_fingerprints() -> Option<Vec<String>> {
     let own = match env::var_os("DOCKER_CONFIG") {
         Some(directory) => PathBuf::from(directory),

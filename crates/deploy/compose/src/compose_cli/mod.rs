@@ -32,7 +32,7 @@ use self::{
 };
 use crate::{errors::command_error, files::Environment, project::Project};
 
-/// First version of Compose that knows `!override`.
+/// Oldest supported version of Compose. It is the first one that supports the `!override` YAML tag.
 const COMPOSE_VERSION_MIN: [u32; 3] = [2, 24, 4];
 /// First version of Compose that leaves `depends_on` out of a service's config hash.
 const FIRST_VERSION_WITHOUT_DEPENDENCY_HASH: [u32; 3] = [2, 29, 3];
@@ -82,7 +82,8 @@ impl Compose {
             let numbers = version
                 .split(|char: char| !char.is_ascii_digit())
                 .filter_map(|part| part.parse::<u32>().ok());
-            // A version without numbers counts as recent, since some distributions report `dev`.
+            // Treat a version string without numbers as a recent version, since some distributions
+            // report `dev`.
             let is_before =
                 |other: [u32; 3]| numbers.clone().next().is_some() && numbers.clone().lt(other);
             if is_before(COMPOSE_VERSION_MIN) {
@@ -194,8 +195,8 @@ impl Compose {
     }
 
     /// Reads the project together with the temporary override file `draft`, whose content is
-    /// `text`. Also fails if Compose ignores the `!override` tag, which can happen if its version
-    /// is unknown.
+    /// `text`. Fails if the project is invalid, or if Compose ignores the `!override` tag. An old
+    /// Compose can get this far if its version could not be determined.
     pub async fn validate_override(
         &self,
         files: &ComposeFiles,
@@ -227,8 +228,9 @@ impl Compose {
         }
     }
 
-    /// Returns each service's config hash. Compose is fed its own `config` output, since version
-    /// 2.40 would otherwise leave out `env_file`.
+    /// Returns each service's config hash. Compose gets the output of its own `config` command as
+    /// input, rather than the original files. Otherwise version 2.40 would leave `env_file` out of
+    /// the hash.
     pub async fn config_hashes(
         &self,
         validated: &Project,
@@ -377,8 +379,8 @@ impl Compose {
     }
 }
 
-/// Returns the services' settings without `build`, which is not part of the hash and points to a
-/// scratch directory during preflight checks.
+/// Returns the services' settings without `build`. It is omitted because it does not affect the
+/// config hash, and because it points to a scratch directory during preflight checks.
 fn hashed_settings(project: &Project) -> Value {
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     let mut services = document["services"].take();

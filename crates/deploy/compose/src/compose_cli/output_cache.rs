@@ -19,7 +19,7 @@ const CACHE_ENTRIES_MAX: usize = 64;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct OutputCache {
     by_question: BTreeMap<String, CachedOutput>,
-    /// The key of the latest query on each topic.
+    /// For each kind of output that is stored on disk, the cache key of the latest query.
     latest: BTreeMap<CacheTopic, String>,
 }
 

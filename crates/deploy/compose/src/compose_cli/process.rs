@@ -53,8 +53,8 @@ pub(crate) async fn run_with_stderr(line: &CommandLine, input: &[u8]) -> Result<
     Ok(String::from_utf8_lossy(&both).into_owned())
 }
 
-/// Runs a command that changes containers. It has no timeout, since the user configures the
-/// containers' own timeouts.
+/// Runs a command that changes containers. No timeout applies, since the command's duration depends
+/// on the container timeouts that the user has configured.
 pub(crate) async fn run_without_timeout(line: &CommandLine) -> Result<(), String> {
     let mut command = line.to_command();
     // Use a separate process group, so that Ctrl-C in a terminal does not reach the command.

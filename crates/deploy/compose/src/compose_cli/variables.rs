@@ -41,7 +41,8 @@ impl Variables {
         }
     }
 
-    /// Whether one of these variables may have a value that only Compose can work out.
+    /// Whether any variable in `names` may have a value that sidecar cannot resolve itself, so that
+    /// it has to ask Compose.
     pub(super) fn may_need_compose_lookup(&self, names: &[&str], files: &[PathBuf]) -> bool {
         let names = Vec::from_iter(
             names
@@ -73,8 +74,8 @@ impl Variables {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Whether the user sets `COMPOSE_PROJECT_NAME`. The output of `config --environment` cannot
-    /// tell, since it always lists that variable.
+    /// Whether the user sets `COMPOSE_PROJECT_NAME`. The output of `docker compose config
+    /// --environment` does not show this, since it always lists that variable.
     pub(crate) fn sets_project_name(&self) -> bool {
         const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
         env::var(PROJECT_NAME_VARIABLE)

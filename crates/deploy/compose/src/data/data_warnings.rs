@@ -20,7 +20,7 @@ use crate::{
     rules::FailedCheck,
 };
 
-/// Returns at most one warning for each service.
+/// Returns warnings about possible data loss, at most one for each service.
 pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
         .service_names()
@@ -113,8 +113,8 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && scan.similar_containers.contains(container)
             && mount.has_similar_source_name(&record.source)
     });
-    // Determine whether some host's directories were not scanned for the data. Each host that takes
-    // part in `sidecar up` scans its own.
+    // Determine whether any host's directories were left out of the search for the data. A host's
+    // directories are scanned only if that host takes part in `sidecar up`.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
         None => plan.cluster.other_inventories().next().is_some(),
@@ -191,8 +191,9 @@ fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )))
 }
 
-/// Warns when a volume moves to another path, or an empty anonymous volume is replaced. Only the
-/// user knows whether the application uses the new path, or writes to the volume on exit.
+/// Warns when a volume moves to another path in the container, or when an empty anonymous volume is
+/// replaced. These are only warnings, since sidecar cannot know whether the application uses the
+/// new path, or writes to the volume on exit.
 fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let is_running = plan

@@ -69,8 +69,8 @@ fn disposable_data_hint(plan: &Plan<'_>, name: &str) -> String {
     format!("; if {name} only keeps a cache, {setting}")
 }
 
-/// Explains how to move the data here. It can only be copied into a bind mount or a local named
-/// volume.
+/// Returns instructions for moving the service's data to this host. Data can be copied only into a
+/// bind mount or a local named volume.
 fn how_to_move(
     plan: &Plan<'_>,
     name: &str,

@@ -65,8 +65,8 @@ pub(crate) enum Hazard<'a> {
         to: Option<MountSource>,
         defect: CopyDefect,
     },
-    /// The mounts are unchanged, but the variable or symlink named by `title` no longer points to
-    /// the data at `path`.
+    /// The mounts are unchanged, but the variable or symlink named by `display_name` no longer
+    /// points to the data at `path`.
     ChangedDataPath { display_name: String, path: String },
     /// The service leaves this host, although it has data in the named mount source.
     DataLeftBehind(String),
@@ -128,7 +128,8 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
     }
 }
 
-/// Returns the hazards of a plan for one service. `containers` are those that stay or are replaced.
+/// Returns the ways in which the plan endangers the data of one service. `containers` are the
+/// existing containers that the plan keeps or replaces.
 pub(crate) fn find_hazards<'a>(
     plan: &Plan<'a>,
     name: &str,
@@ -188,16 +189,17 @@ fn moved_without_data_hazard<'a>(
                 .is_some_and(|source| was_source_used(plan, source));
         copy_defect(original, project.mount_contents(mount), was_used)
     };
-    // Among the mounts that hold a valid copy, find the highest `FileState`. It shows whether real
-    // data or only unmodified files were copied to this host.
+    // Among the mounts that hold a valid copy, find the highest `FileState`. The result tells
+    // whether real data was copied to this host, or only files that the service never modified.
     let copies = service
         .data_mounts()
         .filter(|mount| defect_of(mount).is_none());
     let copied = copies
         .map(|mount| project.mount_contents(mount).files)
         .max();
-    // The mounts on the old host cannot be inspected from here. If one mount here holds copied
-    // data, assume that the other mounts hold configuration or were empty on the old host too.
+    // Decide which mounts may lack a copy. The mounts on the old host cannot be inspected from
+    // here. So if one local mount holds copied data, assume that the other mounts hold
+    // configuration or were empty on the old host too.
     let is_excused = |mount: &ServiceMount| match project.mount_contents(mount).files {
         _ if mount.role == MountRole::Logs => copied.is_some(),
         FileState::Missing => mount.is_anonymous() && copied == Some(FileState::Data),
@@ -249,7 +251,8 @@ fn changed_mount_source_hazard<'a>(
         _ if scan.log_directories.contains(&from.source) => false,
         FileState::Missing => false,
         FileState::None => is_running && plan.project.services[name].may_save_data_on_exit(name),
-        // Files that were never modified are configuration, which each release may replace or drop.
+        // Files that the service never modified count as configuration rather than data. Each
+        // release may replace or drop them.
         FileState::Unwritten => to.is_some() && !copy.has_files(),
         FileState::Data => true,
     };
@@ -300,14 +303,15 @@ fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> 
 
 /// Where a variable such as `PGDATA` points after it stops pointing to the existing data.
 pub(crate) enum NewDataPath {
-    /// Another directory in the same mount, given as its path in the current container.
+    /// The variable now points to another directory in the same mount. Holds that directory's path
+    /// in the current container.
     Sibling(PathBuf),
     OutsideOfMount,
 }
 
-/// Compares the `old` and `new` values of a path variable such as `PGDATA`. Returns where `new`
-/// points, or `None` if it points to the same files or `old` is outside the mount of `record`.
-/// Takes into account that the mount may have moved to another path in the container.
+/// Compares the `old` and `new` values of a path variable such as `PGDATA`, and returns where `new`
+/// points. Returns `None` if both values point to the same files, or if `old` is outside the mount
+/// of `record`. Takes into account that the mount may have moved to another path in the container.
 pub(crate) fn changed_data_path(
     service: &ComposeService,
     record: &MountRecord,
@@ -332,8 +336,8 @@ pub(super) fn mount_with_changed_symlink<'a>(
     container: &LocalContainer,
     record: &MountRecord,
 ) -> Option<&'a ServiceMount> {
-    // Docker creates the bind source of a running container, so it can only be missing if a symlink
-    // has changed.
+    // Docker creates a missing bind source when it starts a container. So if the source is missing
+    // now, a symlink in its path must have changed.
     let is_missing =
         plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
@@ -399,9 +403,9 @@ fn describe_data_left_behind(
     }
 }
 
-/// Finds a running orphan, or the same service in another project, that uses a mount source which
-/// is new to this service. Services in one Compose file may share a mount on purpose, so they are
-/// ignored.
+/// Finds a running container that already uses a mount source which this service is about to start
+/// using. Only orphan containers and the same service in another project count. Other services in
+/// this Compose file are ignored, since they may share a mount on purpose.
 fn second_writer_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,

@@ -17,10 +17,10 @@ pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
         .is_some_and(|home| home.former_hosts.contains(&plan.cluster.hostname))
 }
 
-/// Whether this host has given up the service's data: its clients already use another host's data,
-/// or a user has decided that they should. A home that was recorded automatically at the service's
-/// first start is not such a decision, because the cluster did not yet know about data that plain
-/// Compose created.
+/// Whether this host has given up the service's data. That is the case if the service's clients
+/// already use another host's data, or if a user has decided that they should. A home that the
+/// cluster recorded automatically at the service's first start does not count as a user's decision.
+/// At that time the cluster did not yet know about data that plain Compose had created.
 pub fn has_handed_over_data(
     plan: &Plan<'_>,
     name: &str,
@@ -40,8 +40,8 @@ pub fn has_handed_over_data(
     }
 }
 
-/// Whether the previous run placed the service on this host, although another host has since become
-/// its home (the holder of its current data).
+/// Whether this host has an outdated copy of the service's data: the previous run placed the
+/// service here, but another host has since become its home.
 pub fn has_outdated_copy(plan: &Plan<'_>, name: &str) -> bool {
     plan.previous.services.contains(name)
         && !plan.previous.copies.contains(name)
@@ -62,7 +62,8 @@ pub(crate) fn has_healthy_remote_copy(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Records *forced copies*: stateful services that the user forced to run here while another host
 /// also runs them. Traffic is balanced over both hosts. A service stops being a forced copy when
-/// this host becomes its home. Otherwise it would still get traffic after a later move of the data.
+/// this host becomes its home. If it remained one, it would still get traffic after the data later
+/// moved away.
 pub fn record_forced_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.data_home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,

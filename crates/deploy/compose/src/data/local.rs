@@ -8,13 +8,13 @@ use crate::{
     },
 };
 
-/// Maximum number of records of previously used mount sources that are stored. They accumulate if
-/// each release is deployed from a new directory.
+/// Maximum number of stored records for mount sources that are no longer in use. Such records
+/// accumulate if each release is deployed from a new directory.
 const FORMER_MOUNT_RECORDS_MAX: usize = 32;
 
 impl Project {
-    /// Returns the mount source that the service's next container will have at the path of
-    /// `record`, or `None` if it starts with no files there.
+    /// Returns the mount source that the service's next container will have at the container path
+    /// of `record`. Returns `None` if that container will start with no files at that path.
     pub(crate) fn next_mount_source(
         &self,
         name: &str,
@@ -114,8 +114,8 @@ fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     Some(new.to_mount_record(name, spare, scan.at?))
 }
 
-/// Whether a container has run with this mount source. If so, its files do not prove that data was
-/// copied there.
+/// Whether a container has already run with this mount source. If so, that container may have
+/// written the files in it, so they do not prove that data was copied there.
 pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &MountRecord| record.source == *source;
     // A container that never ran does not count: some users run `docker compose create` before
@@ -124,8 +124,8 @@ pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
         .containers
         .iter()
         .any(|container| container.last_run.is_none() && container.records.iter().any(is_there));
-    // A source that the previous run recorded is still unused if the service's container is older
-    // than that record and does not mount the source.
+    // The previous run may have recorded a mount source that no container has used yet. That is the
+    // case if the service's container is older than the record and does not mount the source.
     let is_pending = |record: &MountRecord| {
         let earlier = plan
             .newest_container(&record.service)
@@ -166,8 +166,8 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> 
     })
 }
 
-/// Whether an empty mount was already empty at `sidecar down`, as opposed to being deleted or
-/// recreated since.
+/// Whether an empty mount was already empty when `sidecar down` ran, rather than having been
+/// deleted or recreated since.
 fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let mut saved = plan
         .previous

@@ -14,8 +14,8 @@ pub(crate) struct RemoteData {
     /// The hosts with the data. There is more than one only if the user forced the service to run
     /// on several hosts.
     pub(super) hosts: BTreeSet<String>,
-    /// The state of the service on the remote host. If that host is dead, the service counts as
-    /// running, because nobody stopped it to copy the data.
+    /// The state of the service on the remote host. If that host is dead, the service still counts
+    /// as running, because nobody stopped it so that its data could be copied safely.
     pub(super) service: DataService,
 }
 
@@ -55,8 +55,8 @@ fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a 
         return (home != own).then_some(home);
     }
     // Once a home (the host with the current data) is recorded, the data on all other hosts is
-    // outdated. If the recorded home is this host, trust the record only if a user chose it and the
-    // data is here, because this host has not run the service recently.
+    // outdated. But the record may name this host, which has not run the service recently. Trust
+    // such a record only if a user chose it and the data is actually here.
     let is_named = plan
         .data_home(name)
         .is_some_and(|home| home.reason.is_operator_decision());

@@ -67,9 +67,9 @@ pub(super) fn order_steps<'a>(
                             pending.remove(other);
                         }
                     }
-                    // Before this step, wait only for the health of the newly started services that
-                    // its services call. The others are checked at the end, because their health
-                    // may depend on a later step.
+                    // Before this step, wait only for those newly started services that the step's
+                    // services call. Check the other newly started services at the end, because
+                    // their health may depend on a later step.
                     let is_new_callee = |other: &mut &str| {
                         has_start_step(&steps, other)
                             && together
@@ -144,13 +144,14 @@ fn can_run_in_parallel(
                 && needed.is_some_and(|needed| needed <= changes.memory.available)
         }
     };
-    // Parallel Compose runs would each create the network, and older Docker daemons allow duplicate
-    // network names.
+    // If the deploy has to create a network, do not run in parallel. Each Compose run would create
+    // the network, and older Docker daemons allow duplicate network names.
     has_capacity && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
 }
 
-/// Guesses which services take over the traffic while `replacement` runs, as `green` does for
-/// `blue`. `--parallel` above 1 overrides this guess.
+/// Guesses which services take over the traffic while `replacement` runs, as a service `green` does
+/// for `blue` in a blue-green setup. If the user passes `--parallel` with a value above 1, the
+/// guess is not used.
 fn failover_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
@@ -165,7 +166,8 @@ fn failover_services<'a>(
     {
         return Vec::new();
     }
-    // Count a service in the host's network as a server, since its ports cannot be seen.
+    // Assume that a service in the host's network is a server, since sidecar cannot see which ports
+    // it listens on.
     let is_server = |name: &str| {
         release.is_local(name)
             && !release.is_job(name)
@@ -189,9 +191,9 @@ fn is_down_or_unfinished(release: &Release<'_>, changes: &Changes, name: &str) -
             || !release.containers(name).any(LocalContainer::is_up))
 }
 
-/// Adds a service to the last `Start` step if possible, so that one Compose run starts several. A
-/// service that waits for another's health gets its own step, because Compose would wait without a
-/// timeout.
+/// Adds a service to the last `Start` step if possible, so that one Compose run starts several
+/// services. A service that depends on another service being healthy gets its own step, because
+/// within one run Compose would wait for that without a timeout.
 fn add_start_step<'a>(
     release: &Release<'a>,
     changes: &Changes,
@@ -262,8 +264,9 @@ fn next_services<'a>(
             names.iter().any(is_callee),
             awaits_backup,
             work.action != Action::Start,
-            // Replace the project's entry point (a service with a fixed host port) last. It may
-            // call any other service, since its config file, which lists them, is not visible here.
+            // Replace the project's entry point (a service with a fixed host port) last. Assume
+            // that it calls all other services, since sidecar cannot read its config file to see
+            // which ones it really calls.
             release.service(name).has_fixed_port(),
         ]
     };

@@ -60,8 +60,8 @@ pub(super) async fn run(
     Ok(status)
 }
 
-/// Whether a line comes from a step that was not cached: `#7 0.312 TEXT` of BuildKit, or the notice
-/// of the legacy builder.
+/// Whether a line of build output comes from a step that was not cached. With BuildKit, such a line
+/// looks like `#7 0.312 TEXT`. The legacy builder prints a notice instead.
 fn is_uncached_step(line: &str) -> bool {
     let mut words = line.split_whitespace();
     let is_of_step = words.next().is_some_and(|word| word.starts_with('#'));

@@ -31,7 +31,8 @@ pub struct Changes {
     /// The highest acceptable error rate for each service whose traffic is monitored after its
     /// replacement.
     pub(crate) error_limits: HashMap<String, f64>,
-    /// Restarts that do not count as crashes, as (container ID, restart count).
+    /// Container restarts that the deploy does not count as crashes, as pairs of container ID and
+    /// restart count.
     pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
     /// The services for which the note about a long `healthcheck` interval was already printed.
     pub(crate) slow_checks: BTreeSet<String>,
@@ -55,8 +56,9 @@ pub(crate) struct SharedNetwork {
     /// The containers that can call the service without a stand-in. They may resolve its name only
     /// once, as nginx does.
     pub(crate) neighbours: Vec<String>,
-    /// The network's name, if the service can get its IP addresses back: the network is a bridge,
-    /// where Docker assigns the lowest free address, and the old addresses are known for certain.
+    /// The network's name, or `None` if a new container cannot get the service's old IP addresses
+    /// back. Getting them back requires a bridge network, where Docker assigns the lowest free
+    /// address. The old addresses must also be known for certain.
     pub(crate) bridge: Option<String>,
     pub(crate) subnets: Vec<IpNet>,
     /// The service's IP addresses in this network.

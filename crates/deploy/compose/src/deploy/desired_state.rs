@@ -37,8 +37,9 @@ impl Release<'_> {
             let is_named = named.iter().any(|other| other == name);
             let is_running = own.clone().any(|container| container.is_running);
             let is_included = match replicas {
-                // Record zero replicas for a named service that does not run here. This overwrites
-                // the desired state of a failed deploy that placed it on this host.
+                // In a partial deploy, record zero replicas for a service that the user named but
+                // that does not run here. This overwrites any desired state left by a failed deploy
+                // that placed the service on this host.
                 0 if is_partial => is_named && !is_running,
                 0 => has_work && is_running,
                 _ => !is_partial || is_named,

@@ -65,9 +65,9 @@ pub(super) async fn predict_changes(
         )
     })?;
     let mut changes = match parse_dry_run_output(&report, &compared) {
-        // The output mentions no container if the only running one has exited since the deploy
-        // listed it. Inspect the containers again, and parse the output against their current
-        // state.
+        // The output mentions no container. That happens if the only running container has exited
+        // since the deploy listed it. Inspect the containers again, and parse the output against
+        // their current state.
         Err(_) if !report.contains("Container ") => {
             let present = try_join_all(
                 compared
@@ -79,9 +79,9 @@ pub(super) async fn predict_changes(
         }
         result => result?,
     };
-    // Compose versions that hash dependencies also report the dependents of a changed service as
-    // outdated. Dependents call that service through a stand-in, so keep those that are otherwise
-    // unchanged.
+    // Some Compose versions include dependencies in the config hash, and so also report the
+    // dependents of a changed service as outdated. The dependents call that service through a
+    // stand-in and need no restart. So keep those that are otherwise unchanged.
     if engine.hashes_dependencies {
         for container in compared {
             if changes.outdated.contains(&container.id)
@@ -95,8 +95,9 @@ pub(super) async fn predict_changes(
 }
 
 /// Whether all `containers` are known to be up to date, so that this stage of `sidecar up` can skip
-/// the dry run. The preflight dry run already compared images, networks and volumes, and the config
-/// hashes cover everything that can have changed since.
+/// the Compose dry run. The config hashes are enough to tell. An earlier dry run, in the preflight
+/// checks, already compared images, networks and volumes, and the hashes cover everything that can
+/// have changed since.
 fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
     let plan = release.plan;
     let Some(outdated) = plan
@@ -203,8 +204,8 @@ pub(crate) fn parse_dry_run_output(
     Ok(changes)
 }
 
-/// Whether the container still has the temporary name that Compose uses while recreating it,
-/// because Compose was killed.
+/// Whether the container has the temporary name that Compose uses while recreating a container.
+/// That name remains if Compose was killed midway.
 fn has_temporary_name(container: &LocalContainer) -> bool {
     let prefix = container
         .name

@@ -38,8 +38,8 @@ pub trait Engine {
     /// Runs `docker compose up` for these services, without their dependencies.
     async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
-    /// Stops a container as Compose does: after the hooks of its service, and with its own grace
-    /// period.
+    /// Stops a container as Compose does: first runs the service's stop hooks, and then gives the
+    /// container its configured grace period.
     async fn stop(
         &self,
         container: &LocalContainer,
@@ -50,9 +50,10 @@ pub trait Engine {
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
-    /// Recreates a container from a snapshot, and returns its ID. `returned` maps the old IDs of
-    /// already restored containers to their new IDs, since this container may share a namespace
-    /// with one of them. This container's old and new ID are added to the map.
+    /// Recreates a container from a snapshot, and returns its ID. `restored_ids` maps the old IDs
+    /// of already restored containers to their new IDs. The map is needed because this container
+    /// may share a namespace with one of them. This container's old and new ID are added to the
+    /// map.
     async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
@@ -72,8 +73,8 @@ pub trait Engine {
     /// forwards its connections. It gets the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
     async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
-    /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as the deploy
-    /// phase `event` requires.
+    /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as this
+    /// `phase` of the deploy requires.
     fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error>;
 }
 
@@ -90,14 +91,14 @@ pub enum RecreatePolicy {
 /// Requests to this host's agent. Services are identified by their cluster-wide names.
 pub trait Agent {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
-    /// Returns the health check result of a local instance. Unlike the instance's status, it is not
-    /// masked by a drain.
+    /// Returns the health check result of a local instance. While the instance is drained, its
+    /// status shows only the drain, but this still returns the check's result.
     async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
     async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
     async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
-    /// Drains an instance for `timeout`. Waits up to `wait` for all hosts to confirm, and up to
-    /// `idle` for open calls to finish.
+    /// Drains an instance: stops routing new calls to it for the duration `timeout`. Waits up to
+    /// `wait` for all hosts to confirm the drain, and up to `idle` for open calls to finish.
     async fn drain(
         &self,
         id: &str,
@@ -108,16 +109,16 @@ pub trait Agent {
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
-    /// Stops routing to the service's local instances for a few seconds, except those in `except`.
-    /// The hold applies only while some other instance can take the traffic.
+    /// Stops routing to the service's local instances for a few seconds. The instances in `except`
+    /// keep their traffic. Routing stops only while some other instance can take the traffic.
     async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_traffic_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<DeployLockResponse, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
     async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
-    /// Compares this host's services with the deploy's desired state. With `asks_peers`, includes
-    /// the deploy's other hosts.
+    /// Compares this host's services with the deploy's desired state. With `include_peers`, also
+    /// compares the services of the deploy's other hosts.
     async fn compare_with_desired_state(
         &self,
         project: &str,
@@ -152,7 +153,7 @@ pub const SINGLE_TASK_NUMBER: usize = 0;
 pub trait Progress {
     /// Begins an action, and marks the task's previous action as successful.
     fn begin(&self, task: usize, subject: &str, action: &str);
-    /// Whether the user sees each [detail](Progress::detail) at once, as on a terminal.
+    /// Whether the user sees the text from [`Progress::show_detail`] at once, as on a terminal.
     fn shows_details_live(&self) -> bool;
 
     /// Shows what the current action is waiting for.

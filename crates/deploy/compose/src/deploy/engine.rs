@@ -111,9 +111,9 @@ impl Engine for DockerEngine {
 
     async fn up(&self, services: &[&str], mut existing: RecreatePolicy) -> Result<(), Error> {
         if self.hashes_dependencies {
-            // First create the containers without `--no-deps`, which would give them a different
-            // config hash in this Compose version. The dependencies are already deployed, so `up
-            // --no-start` leaves them unchanged.
+            // In this Compose version, `--no-deps` would give the containers a different config
+            // hash. So first create them without that flag, using `up --no-start`. This leaves the
+            // dependencies unchanged, since they are already deployed.
             self.run_up(&["--no-start"], services, existing).await?;
             if matches!(
                 existing,
@@ -167,8 +167,9 @@ impl Engine for DockerEngine {
     ) -> Result<String, Error> {
         let created = snapshot.create_container(&self.docker, restored_ids).await;
         let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
-        // Tag the restored container's image before the snapshot's tag is removed. The end of the
-        // command retries this and reports any failure.
+        // Give the restored container's image a tag of its own before the snapshot's tag is
+        // removed. An error is ignored here, since tagging is tried again at the end of the
+        // command, and any failure is reported then.
         let _ = snapshots::pin_images(&self.docker, &self.project).await;
         Ok(id)
     }

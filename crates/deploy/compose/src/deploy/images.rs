@@ -22,11 +22,12 @@ use crate::{
     output::{BUILD_ACTION, PULL_ACTION},
 };
 
-/// Disables default attestations. With the containerd store, they give each build of the same files
-/// a new image ID, which would look like a new release.
+/// Environment variable that disables BuildKit's default attestations. With the containerd image
+/// store, attestations give each build of the same files a new image ID, which would look like a
+/// new release.
 const NO_ATTESTATIONS_VARIABLE: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
-/// Builds and pulls the images, except in a dry run.
+/// Builds and pulls the images of a release. Does neither in a dry run.
 pub async fn build_and_pull(
     engine: &DockerEngine,
     release: &Release<'_>,
@@ -221,8 +222,8 @@ impl ImagePreparer<'_> {
         if services.is_empty() {
             return Ok(());
         }
-        // `sidecar up` has already warned about unset variables, naming only those that are safe to
-        // print.
+        // Warn about unset variables only outside `sidecar up`. That command has already warned
+        // about them, naming only those that are safe to print.
         if self.release.plan.stage.is_none() && !self.release.project.unset_variables.is_empty() {
             let warning =
                 Problem::warning("variables", "the project uses a variable that is not set");
@@ -255,7 +256,8 @@ impl ImagePreparer<'_> {
     }
 }
 
-/// Suggests `docker login` for the right user: logins are per user, and some deploys run as root.
+/// Returns a hint to run `docker login` as the user who runs the deploy. The user matters because
+/// logins are per user, and some deploys run as root.
 fn login_hint() -> String {
     let login = match (rustix::process::geteuid().is_root(), env::var("USER")) {
         (true, _) if env::var_os("SUDO_USER").is_some() => {
@@ -329,8 +331,9 @@ async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
     ))
 }
 
-/// Removes superseded images, and drops the records of overwritten tags that no longer point to the
-/// built image. An image that a container still uses is tried again after the next build.
+/// Removes superseded images. If a container still uses one, its removal is tried again after the
+/// next build. Also drops the records of overwritten tags that no longer point to the locally built
+/// image.
 async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRecord) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {

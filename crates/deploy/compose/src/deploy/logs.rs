@@ -10,9 +10,10 @@ use crate::project::{Project, sections::unescape_dollars};
 
 const LOG_TAIL_LINES: usize = 15;
 const SECRET_NAME_KEYWORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
-/// Minimum length of a masked value. Shorter values, such as `true`, occur in any log.
+/// Minimum length in bytes of a secret that is masked in logs. Shorter values, such as `true`,
+/// occur in any log.
 const SECRET_BYTES_MIN: usize = 6;
-/// Maximum size of a secret's file.
+/// Maximum size in bytes of a Compose secret's file that is read to mask its contents in logs.
 const SECRET_FILE_BYTES_MAX: u64 = 1 << 20;
 const SECRET_MASK: &str = "***";
 
@@ -60,12 +61,14 @@ pub fn collect_secrets(project: &Project) -> Vec<String> {
             .filter(|line| line.len() >= SECRET_BYTES_MIN)
             .map(str::to_owned),
     );
-    // Longest first: masking a substring of a secret would leave the rest readable.
+    // Sort the longest secrets first. If a secret contains a shorter one, masking the shorter one
+    // first would leave the rest of the longer one readable.
     secrets.sort_by_key(|secret| Reverse(secret.len()));
     secrets
 }
 
-/// Masks `secrets` in log lines, and any URL password, which may be short or percent-encoded.
+/// Masks `secrets` in log lines. Also masks the password of every URL, since it may be too short to
+/// be in `secrets`, or be percent-encoded.
 pub fn redact_secrets(lines: Vec<String>, secrets: &[String]) -> Vec<String> {
     let redact = |line: String| {
         let line = secrets

@@ -1,5 +1,5 @@
-//! Reads the memory use of the host and its services from `/proc`. Docker's stats take a second and
-//! need the memory cgroup, which small machines often lack.
+//! Reads the memory use of the host and its services from `/proc`. Docker's stats API is not used,
+//! since it takes a second and needs the memory cgroup, which small machines often lack.
 
 use std::fs;
 

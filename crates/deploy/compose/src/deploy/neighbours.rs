@@ -76,7 +76,8 @@ fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
         .pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
     let addresses = ranges.map(|range: Ipv4Net| range.hosts().size_hint().0);
-    // Subtract the gateway's address. An IPv6-only network counts as unlimited.
+    // Subtract one address for the gateway. An IPv6-only network counts as having unlimited
+    // addresses.
     let addresses = addresses
         .reduce(usize::saturating_add)
         .unwrap_or(usize::MAX)
@@ -108,9 +109,9 @@ pub(crate) fn last_addresses(
     }
 }
 
-/// Whether the service's last IP addresses are known for certain. They may not be if the service is
-/// down now, since a restart after the last deploy could have changed them. The recorded addresses
-/// are then no better a guess than the lowest free ones.
+/// Whether the service's last IP addresses are known for certain. They can be uncertain if the
+/// service is down now, since a restart after the last deploy could have changed them. In that case
+/// the recorded addresses are no better a guess than the lowest free addresses of the network.
 fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service);
     release.has_direct_callers(service)
@@ -154,6 +155,7 @@ fn may_cache_address(release: &Release<'_>, container: &Container, service: &str
         return (is_stand_in || release.has_direct_callers(service))
             && label(SERVICE_LABEL) != Some(service);
     }
-    // A reverse proxy that is configured through container settings notices address changes itself.
+    // If the service has settings for a reverse proxy that reads container settings, assume that
+    // the caller is that proxy. Such a proxy notices address changes itself.
     !release.service(service).has_proxy_settings()
 }

@@ -58,8 +58,9 @@ impl PortUse {
         let kept = &self.open - &dropped;
         let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
         let used = &kept & &(&exposed | &self.called);
-        // A newly declared port may replace an undeclared one, whose removal the Compose file
-        // cannot show. So if ports were added, only declared ports are strictly required.
+        // If the new release declares additional ports, strictly require only declared ports. A
+        // newly declared port may replace an undeclared one, and the Compose file cannot show that
+        // an undeclared port was removed.
         let all = if added.is_empty() {
             used.clone()
         } else {
@@ -72,8 +73,8 @@ impl PortUse {
                 .first()
                 .is_some_and(|port| *port < FIRST_EPHEMERAL_PORT)
         {
-            // Require any one of the ports, since it is unknown which one matters: a restart may
-            // have lost the record of which ports received calls.
+            // Require only that any one of these ports is open, since it is unknown which one
+            // clients need. A restart may have lost the record of which ports received calls.
             &added | &kept
         } else {
             Ports::new()
@@ -91,7 +92,8 @@ impl RequiredPorts {
         *self == Self::default()
     }
 
-    /// Describes how `listeners` fail the requirement, or returns `None` if they meet it.
+    /// Returns a message that explains which required ports are missing from `listeners`, or `None`
+    /// if the requirement is met.
     pub(crate) fn describe_mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
         let open = reachable_ports(listeners);
         let missing = &self.all - &open;

@@ -30,14 +30,15 @@ pub struct ReleaseRecord {
     /// serve, until the replacement is complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The names of the containers that had the `pending_addresses`. Only valid while those are
-    /// pending.
+    /// For each service, the names of the old containers that had the IP addresses in
+    /// `pending_addresses`. An entry is valid only while the service is listed there.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_names: BTreeMap<String, BTreeSet<String>>,
-    /// The ID of the image that the last build of a service has superseded.
+    /// For each service, the ID of the image that its last build has superseded.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) previous_images: BTreeMap<String, String>,
-    /// The IDs of older images that were still in use at the last build.
+    /// The IDs of superseded images that could not be removed at the last build because they were
+    /// still in use.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) superseded_images: BTreeSet<String>,
     /// Tags whose pulled image was overwritten by a local build, with the ID of the built image.

@@ -29,7 +29,7 @@ pub struct Release<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// Starts containers for services that have no serving container to replace.
+    /// Starts the containers of services that have no running container to replace.
     Start(Vec<&'a str>),
     /// Waits until services are healthy.
     Check(Vec<&'a str>),
@@ -37,8 +37,8 @@ pub enum Step<'a> {
     Job(&'a str),
     /// Replaces services that do not depend on each other, all at once.
     Replace(Vec<Replacement<'a>>),
-    /// Stops the containers of a service that was removed from the project. They can be restored
-    /// until the run ends.
+    /// Stops the containers of a service that was removed from the project. A rollback can still
+    /// restore them until the deploy ends.
     Retire(&'a str),
     /// Removes a service's containers, except for `kept` up-to-date ones.
     Remove { service: &'a str, kept: usize },
@@ -74,7 +74,8 @@ pub enum Strategy {
     /// have taken over the old IP addresses. Callers that resolve the name each time see no outage,
     /// and callers that cached an old address can connect again afterwards.
     ViaTemporary,
-    /// The old containers stop before the new ones start, for this reason.
+    /// The old containers stop before the new ones start. The string gives the reason why this is
+    /// necessary.
     StopFirst(&'static str),
 }
 
@@ -158,7 +159,7 @@ impl<'a> Release<'a> {
     }
 
     /// Whether the `SidecarDirect` label lets the project's containers call the service without a
-    /// stand-in, before or after the release.
+    /// stand-in. Returns `true` if that applies to either the old or the new release.
     pub(super) fn has_direct_callers(&self, name: &str) -> bool {
         self.plan.is_direct(name) || self.plan.was_direct(name)
     }
@@ -169,8 +170,8 @@ impl<'a> Release<'a> {
         self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
     }
 
-    /// Whether the service keeps data, which a new version may have changed by the time of a
-    /// rollback.
+    /// Whether the service keeps data. This matters for a rollback, since the new version may
+    /// already have changed that data.
     pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
             Some(own) => own.persistence(self.has_anonymous_volume(name)) == Persistence::Stateful,
@@ -235,7 +236,8 @@ impl<'a> Release<'a> {
         self.plan.project.qualified_name(name)
     }
 
-    /// How long the service's open calls may take to finish.
+    /// Returns how long the open calls to a container of this service may take to finish before it
+    /// is stopped.
     pub fn grace_period(&self, name: &str) -> Duration {
         let service = self.project.services.get(name);
         service.map_or(DEFAULT_STOP_GRACE_PERIOD, ComposeService::grace_period)
@@ -293,13 +295,14 @@ impl<'a> Release<'a> {
         self.plan.containers_of(name)
     }
 
-    /// The container's catalog instance at the start of the run.
+    /// Returns the container's entry in the cluster's service catalog, as it was at the start of
+    /// the deploy run.
     pub fn instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
         let mut instances = self.plan.cluster.instances.iter();
         instances.find(|instance| instance.id == container.id && !instance.is_gone())
     }
 
-    /// Whether a container did not exist at the beginning of the run.
+    /// Whether the container was created during this deploy run.
     pub fn is_new(&self, container: &LocalContainer) -> bool {
         self.plan
             .containers

@@ -37,7 +37,8 @@ pub(super) enum HeaderKind {
 impl HeaderKind {
     /// Classifies a header field by its name, ignoring case.
     pub(super) fn from_name(name: &[u8]) -> Self {
-        // Match on the length first, so that the name is compared with few known names.
+        // Match on the length first, so that `name` has to be compared with only a few of the known
+        // header names.
         let (known, field): (&[u8], _) = match name.len() {
             2 => (b"te", Self::Te),
             3 => (b"via", Self::Via),
@@ -106,7 +107,7 @@ pub(super) fn list_items(list: &[u8]) -> impl Iterator<Item = &[u8]> {
     words.filter(|item| !item.is_empty())
 }
 
-/// Returns whether a list contains this item.
+/// Returns whether a comma-separated header value contains `word`, ignoring case.
 pub(super) fn list_contains(list: &[u8], word: &[u8]) -> bool {
     list_items(list).any(|item| item.eq_ignore_ascii_case(word))
 }

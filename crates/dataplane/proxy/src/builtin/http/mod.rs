@@ -52,7 +52,7 @@ const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// data, `LINGER_TOTAL_TIMEOUT` the total time.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
+/// First bytes that an HTTP/2 client sends (RFC 9113, 3.4). No HTTP/1.1 method starts with them.
 const HTTP2_PREFACE_PREFIX: &[u8] = b"PRI";
 
 /// Serves an HTTP client until either side closes the connection, or the proxy force-closes all
@@ -64,8 +64,8 @@ pub(super) async fn serve(
     meter: &Arc<CallMeter>,
     shared: Arc<ProxyState>,
 ) {
-    // This future never completes. It only wakes the task, so that the code that waits for a
-    // request checks the `closing` flag.
+    // This future never completes. Its only purpose is to wake the task when `closing` is set, so
+    // that the code that waits for a request checks that flag.
     let closing = async {
         shared.closing.cancelled().await;
         pending::<()>().await;

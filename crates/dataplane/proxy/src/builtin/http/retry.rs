@@ -228,15 +228,15 @@ impl<'a> RetryState<'a> {
             .authenticated_upstream
             .take()
             .and_then(SelectedEndpoint::reselect);
-        // A sticky request may return to an endpoint in `lost`: a broken connection is no reason to
-        // leave the instance that has the client's session.
+        // A request with a sticky session may be retried on an endpoint in `lost`. A broken
+        // connection is no reason to leave the instance that has the client's session.
         let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
             .or_else(sticky)
             .or_else(|| pool.pick_for_request(&excluded, self.now));
         if selected.is_none() && !self.lost.is_empty() {
-            // Only a connection broke, and the endpoint itself may be fine. No other endpoint is
-            // left, so try it again.
+            // No untried endpoint is left, so try those in `lost` again. Only a connection to them
+            // broke, and the endpoints themselves may be fine.
             self.lost.clear();
             self.was_repeated = true;
             self.is_last_resort = true;
@@ -262,8 +262,9 @@ impl<'a> RetryState<'a> {
         })
     }
 
-    /// Waits for a new instance after [`Self::next_attempt`] has failed with `error`, if the port
-    /// expects one. Returns whether to try the endpoints again.
+    /// Call this after [`Self::next_attempt`] has failed with `error`. If a new instance is
+    /// expected to serve the port soon, waits for that instance. Returns whether to try the
+    /// endpoints again.
     pub(super) async fn wait_for_instance(&mut self, error: &ProxyError) -> bool {
         let is_unsent = matches!(
             error,
@@ -338,8 +339,8 @@ impl<'a> RetryState<'a> {
                 self.tried.push(upstream.destination);
             }
             AttemptError::Delayed(waited) => {
-                // The endpoint has not failed: the wait counts neither for the deadline nor as an
-                // attempt.
+                // The request only waited for a permit, and the endpoint has not failed. So do not
+                // count the wait against the connect deadline, or as an attempt.
                 self.started += waited;
                 self.count -= 1;
                 if self.count > 0 {
@@ -351,7 +352,8 @@ impl<'a> RetryState<'a> {
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.close_unauthenticated();
                 let is_final = if matches!(failure, AttemptError::HostLost) {
-                    // Several hosts can go down together, so every endpoint is tried.
+                    // Several hosts can go down together, so keep retrying until every endpoint has
+                    // been tried.
                     self.is_last_resort
                 } else {
                     // Retry only once, since the request itself may have crashed the instance.

@@ -24,16 +24,17 @@ use super::{
 };
 use crate::builtin::{limits::ProxyLimits, tcp::copy::CopyError};
 
-/// Time after a response during which socket buffers may absorb data that the endpoint does not
-/// read.
+/// For this long after a response, a successful write does not prove that the endpoint is reading
+/// the request body. The data may only be filling socket buffers.
 const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
-/// If an endpoint reads this many bytes after `SOCKET_BUFFER_FILL_TIME`, it evidently wants the
-/// body, and closing the connection early counts as a failure. Servers that only discard a body
-/// read less before they close: Go's up to 256 KiB, the JDK's 64 KiB.
+/// If an endpoint still reads this many bytes of the request body once `SOCKET_BUFFER_FILL_TIME`
+/// has passed, the proxy assumes that it wants the whole body. If that endpoint then closes the
+/// connection early, the request counts as failed. Servers that only discard a body read less
+/// before they close: Go's up to 256 KiB, the JDK's 64 KiB.
 const ENDPOINT_WANTS_BODY_BYTES: u64 = 1 << 20;
 
-/// How long an accepted upload may stall before a warning is logged. The upload is not aborted,
-/// since an endpoint that never reads it looks like one that is busy.
+/// How long an upload may stall after a success response before a warning is logged. The upload is
+/// not aborted, since an endpoint that will never read the body looks just like one that is busy.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
 /// Returns whether `status` is 2xx. After such a response, the endpoint may still need the whole
@@ -69,7 +70,7 @@ pub(super) enum LateUploadOutcome {
     Lost,
 }
 
-/// Future that sends the body, and fails when the attempt has to end.
+/// Future that sends the request body to the endpoint. An error from it ends the attempt.
 type SendBodyFuture<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
 
 /// The sending of a request body to the endpoint during one attempt.
@@ -121,7 +122,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Sends the rest of the request body after a response with this `status` has ended. Gives up
-    /// if no data is sent for `pause_max`.
+    /// if no data is sent for `stall_limit`.
     pub(super) async fn finish(
         &mut self,
         status: u16,

@@ -16,7 +16,8 @@ const RESERVED_DESCRIPTORS: usize = 32;
 /// One in this many descriptors is set aside for splice pipes, and as many again for idle
 /// connections to endpoints.
 const SPARE_DESCRIPTORS_DIVISOR: usize = 16;
-/// Idle UDP sessions are evicted early to keep one in this many permits free.
+/// The proxy counts as nearly full when at most one in this many client permits is free. Idle UDP
+/// sessions are then evicted early.
 const FREE_PERMITS_DIVISOR: usize = 8;
 /// At most one in this many permits may be used for additional connections of HTTP/2 clients.
 const EXTRA_CONNECTION_PERMITS_DIVISOR: usize = 2;
@@ -34,8 +35,9 @@ pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
     descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
 }
 
-/// Maximum number of concurrent inbound tunnel handshakes. For scale: each peer host starts up to
-/// 64 at once, and each takes about 20 kB of memory.
+/// Returns the maximum number of concurrent inbound tunnel handshakes for this file descriptor
+/// limit. For comparison, each peer host starts up to 64 handshakes at once, and each handshake
+/// takes about 20 kB of memory.
 pub(in crate::builtin) fn handshakes_max(descriptors: usize) -> usize {
     (descriptors / SPARE_DESCRIPTORS_DIVISOR).clamp(256, 4096)
 }
@@ -52,7 +54,8 @@ fn clients_max(descriptors: usize, ports: usize) -> usize {
 #[derive(Debug)]
 pub(in crate::builtin) struct ClientCapacity {
     pub(in crate::builtin) permits: Arc<Semaphore>,
-    /// Limits how many of `permits` HTTP/2 clients may take for additional connections.
+    /// Limits how many of the `permits` are used for the additional endpoint connections of HTTP/2
+    /// clients.
     extra_connections: Arc<Semaphore>,
     descriptors: usize,
     /// Configured maximum number of concurrent clients.
@@ -118,7 +121,8 @@ impl ClientCapacity {
     }
 }
 
-/// Adds or withdraws permits to reach `wanted`. `size` tracks the current total.
+/// Adds or removes permits until the semaphore has `wanted` in total. `size` holds the current
+/// total, and is updated.
 fn resize_semaphore(permits: &Semaphore, size: &AtomicUsize, wanted: usize) {
     let current = size.load(Relaxed);
     if wanted > current {

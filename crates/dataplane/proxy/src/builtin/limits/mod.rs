@@ -17,7 +17,8 @@ pub struct BuiltinOptions {
     pub limits: ProxyLimits,
     /// Access log file, with one line of JSON per request; none by default.
     pub access_log: Option<PathBuf>,
-    /// Gossip port of the agent. It distinguishes proxies in one network namespace.
+    /// Gossip port of the agent. It tells this proxy apart from those of other agents in the same
+    /// network namespace.
     #[serde(default)]
     pub gossip_port: u16,
     /// IP address to which gossip is bound; `None` if it is bound to all addresses.
@@ -48,9 +49,9 @@ pub struct ProxyLimits {
     /// process's file descriptors do not suffice: see [`client_capacity`]. One more per ServicePort
     /// is accepted and waits for a permit; the rest wait in the listener's backlog.
     pub connections_max: usize,
-    /// Response timeout, from the last byte of the request to the beginning of the response; 60 s,
-    /// zero for none. The response itself may take any time, and so may the beginning of a gRPC
-    /// stream.
+    /// Time limit from the last byte of a request to the beginning of its response; 60 s by
+    /// default, and zero means no limit. The limit does not apply to the rest of the response, or
+    /// to the beginning of a gRPC stream.
     pub response_timeout: Duration,
     /// TCP user timeout for a request that cannot be retried: how long the endpoint's host may fail
     /// to acknowledge it; 18 s. This survives an outage of 8 s, which can delay the ACK by 16 s
@@ -62,8 +63,8 @@ pub struct ProxyLimits {
     /// Idle timeout of a client's connection; 610 s. The timeout announced to clients is ten
     /// seconds shorter, so that no request races with the closing of its connection.
     pub idle_timeout: Duration,
-    /// Interval at which the proxy publishes its status; 1 s. It also does so whenever a listener
-    /// changes.
+    /// Interval at which the proxy publishes its status; 1 s by default. The status is also
+    /// published whenever a listener changes.
     pub status_interval: Duration,
 }
 

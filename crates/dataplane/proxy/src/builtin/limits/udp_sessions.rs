@@ -21,11 +21,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{client_capacity::ClientCapacity, ephemeral_ports::PortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
-/// UDP sessions may use at most the client permits, and the ephemeral ports, divided by this
-/// number.
+/// UDP sessions may use at most `1 / SESSION_LIMIT_DIVISOR` of the proxy's client permits, and at
+/// most that share of the host's ephemeral ports.
 const SESSION_LIMIT_DIVISOR: usize = 2;
-/// When the host cannot provide a socket for a new session, the session count divided by this
-/// number is evicted.
+/// When the host cannot provide a socket for a new session, one in this many existing sessions is
+/// evicted.
 const EVICTION_BATCH_DIVISOR: usize = 8;
 
 #[derive(Debug)]

@@ -278,14 +278,15 @@ impl ClientAcceptor {
                 accepted = socket.accept() => accepted,
             };
             match accepted {
-                // The socket no longer listens, as after `ss --kill`.
+                // This error means that the socket no longer listens, for example after `ss
+                // --kill`.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     tracing::warn!(address = %self.port.address, "another program has closed a port; opening it again");
                     return;
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
-                // The accepted connection waits for a permit, and the others wait in the listen
-                // queue.
+                // This accepted connection waits here for a client permit. Meanwhile, further
+                // clients wait in the listen queue.
                 Ok(client) => tokio::select! {
                     biased;
                     permit = acquire_client_permit(self.port.address, &self.shared) => self.serve(client, permit),

@@ -26,12 +26,13 @@ use crate::builtin::{
     udp::ServiceSocket,
 };
 
-/// How long the proxy keeps a port after its route is removed. Meanwhile it responds with 503, or
-/// refuses clients in tcp mode. Usually the service is just restarting, and a local process on the
-/// same port number must not get its clients.
+/// How long the proxy keeps a port after the port's route is removed. Meanwhile the proxy responds
+/// with 503, or refuses clients in tcp mode. The port is kept because the service is usually just
+/// restarting, and a local process that listens on the same port number must not get the service's
+/// clients.
 const VACANT_PORT_HOLD_TIME: Duration = Duration::from_secs(60);
-/// Time for the TCP handshakes in progress on a socket to finish, after the kernel has switched to
-/// another socket.
+/// After the kernel has switched a port to a new socket, the old socket stays open for this long,
+/// so that its TCP handshakes in progress can finish.
 const TCP_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
@@ -256,7 +257,7 @@ impl PortTable {
         self.report_redirect_failures();
     }
 
-    /// Sets the route of a port. Returns whether its socket may have to change.
+    /// Sets the route of a port. Returns whether the port may now need a different socket.
     fn set_route(&mut self, key: PortKey, route: &Route) -> bool {
         let placement = route.placement;
         if let Some(entry) = self.entries.get_mut(&key) {
@@ -320,8 +321,8 @@ impl PortTable {
         Some(Listener::start(socket, interception, port, &self.shared))
     }
 
-    /// Opens or replaces the sockets of the `unplaced` ports to match their required interception
-    /// mode, and closes the ports in `gone`.
+    /// Opens or replaces the sockets of the ports in `to_reconcile`, so that each has the
+    /// interception mode that it requires. Closes the ports in `gone`.
     async fn reconcile_sockets(&mut self, to_reconcile: &[PortKey], gone: &BTreeSet<PortKey>) {
         let mut replaced = Vec::new();
         for key in to_reconcile {
@@ -355,8 +356,9 @@ impl PortTable {
                 placement => placement.preferred_interception() == Some(InterceptionMode::Steered),
             });
         }
-        // Wait for TCP handshakes in progress only if BPF steering has changed. Otherwise close at
-        // once, since a container that is about to start may need the port number.
+        // If BPF steering has changed, let the TCP handshakes in progress finish before the old
+        // sockets close. Otherwise close them at once, since a container that is about to start may
+        // need the port number.
         if has_steering_changed {
             tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
         }
@@ -366,7 +368,8 @@ impl PortTable {
         }
     }
 
-    /// Opens the socket that a port requires. Returns the listener that it no longer needs.
+    /// Opens the kind of socket that a port now requires. Returns the port's previous listener if
+    /// it is no longer needed.
     fn reconcile_listener(&mut self, key: PortKey) -> Option<Listener> {
         let entry = self.entries.get_mut(&key)?;
         let wanted = self.opener.interception_mode(entry.placement);
@@ -379,8 +382,9 @@ impl PortTable {
             .listener
             .as_ref()
             .map(|listener| listener.interception);
-        // Keep an existing redirect: a new agent may not know yet that a container needs the port
-        // number, and the redirect does no harm.
+        // Keep an existing redirect instead of binding the port directly. A newly started agent may
+        // not know yet that a container needs this port number, and keeping the redirect does no
+        // harm.
         let is_harmless =
             (current, wanted) == (Some(InterceptionMode::Redirected), InterceptionMode::Direct);
         if current == Some(wanted) || is_harmless {
@@ -496,8 +500,8 @@ impl PortTable {
         listeners
     }
 
-    /// Removes this proxy's nftables redirects, so that clients reach the next proxy even if that
-    /// has no redirect table.
+    /// Removes this proxy's nftables redirects. Clients then reach the next proxy, even if the next
+    /// proxy creates no redirect table to replace this one.
     pub(in crate::builtin) async fn release_redirects(&mut self) {
         self.opener.redirects.clear_redirects().await;
     }
@@ -535,7 +539,8 @@ impl PortTable {
             .retain(|(port, _)| port.counts.open.load(Relaxed) > 0);
     }
 
-    /// Removes the nftables tables. Call it last: NATed connections need them until they close.
+    /// Removes the nftables tables. Call this last during shutdown, since redirected connections
+    /// need the tables until they close.
     pub(in crate::builtin) async fn remove_nft_tables(&mut self) {
         self.opener.redirects.remove_table().await;
     }

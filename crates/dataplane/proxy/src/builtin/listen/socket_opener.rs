@@ -1,6 +1,6 @@
-//! Opens the sockets of ServicePorts. Clients reach a socket in one of three interception modes
-//! ([`Intake`]): it is bound to the port directly, a BPF program steers them to it, or nftables
-//! redirects them to it.
+//! Opens the sockets of ServicePorts. Clients reach a socket in one of three ways
+//! ([`InterceptionMode`]): the socket is bound to the port directly, a BPF program steers clients
+//! to it, or nftables redirects them to it.
 //!
 //! A [`PortPlacement`] names the preferred mode, and the fallback for kernels without BPF steering.
 
@@ -22,7 +22,8 @@ use crate::builtin::{ListenError, udp::ServiceSocket};
 #[cfg(target_os = "linux")]
 use crate::{nft::redirects::Redirects, steering::Steering};
 
-/// Redirect target that makes the kernel refuse clients, since no socket can be bound to port 0.
+/// To make the kernel refuse a port's clients, they are redirected to this port number. No socket
+/// can be bound to port 0.
 const REFUSE_REDIRECT_PORT: u16 = 0;
 
 /// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
@@ -124,8 +125,8 @@ impl SocketOpener {
         let mut needs_table = false;
         for &(port, placement, receiver) in ports {
             let target = match receiver {
-                // Redirecting the port to itself keeps Docker's DNAT for a published port from
-                // taking the connections.
+                // Redirect a steered port to itself. If a container publishes the same port, this
+                // keeps Docker's DNAT rule from taking the connections.
                 PortTarget::Socket(InterceptionMode::Steered, _) => {
                     steered.insert(port.1);
                     port.1

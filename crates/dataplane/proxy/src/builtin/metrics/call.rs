@@ -37,15 +37,15 @@ enum CallStage {
     Finished,
 }
 
-/// Time at which a client gives up, as far as its request shows.
+/// Time at which a client will stop waiting for the response, if its request states one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum ClientDeadline {
     Unknown,
-    /// A gRPC call with a deadline. If it is cancelled from this time on, its status is
-    /// `DEADLINE_EXCEEDED`.
+    /// The request is a gRPC call with this deadline. If the client cancels the call at or after
+    /// this time, the call's status is `DEADLINE_EXCEEDED`.
     At(Instant),
-    /// A gRPC call without a deadline. It may be a subscription, whose response can begin at any
-    /// time.
+    /// The request is a gRPC call without a deadline. It may be a subscription, whose response can
+    /// begin at any time.
     Never,
 }
 
@@ -98,7 +98,8 @@ impl<'a> CallTracker<'a> {
         }
     }
 
-    /// Records the head of a response, an endpoint's or the proxy's own.
+    /// Records that the head of a response is ready. The response may come from an endpoint or from
+    /// the proxy itself.
     pub(in crate::builtin) fn record_response(&mut self, status: u16, now: Instant) {
         self.record_response_time(now);
         if status >= 500 {

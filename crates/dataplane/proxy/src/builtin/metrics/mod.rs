@@ -1,5 +1,5 @@
-//! Counters that connections and requests update. Ports and endpoints own their counters, and the
-//! counters hold no references to them.
+//! Counters that are updated as connections and requests are served. Each port and endpoint owns
+//! its counters. The counters hold no references back to their owners.
 
 pub(super) mod call;
 pub(super) mod call_meter;

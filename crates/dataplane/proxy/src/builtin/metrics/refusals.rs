@@ -13,8 +13,8 @@ use crate::calls::SourceCallCounts;
 #[derive(Debug)]
 pub(in crate::builtin) struct RefusedConnections {
     service: String,
-    /// Path of the SNMP counters of the stand-in's network namespace. An open file would keep the
-    /// namespace alive.
+    /// Path of the file with the SNMP counters of the stand-in's network namespace. The file is not
+    /// kept open, since that would keep the namespace alive.
     path: PathBuf,
     /// The kernel's count of sent TCP resets at the last reading. `None` unless the stand-in
     /// refuses all clients, since resets can otherwise have other causes.

@@ -17,7 +17,8 @@ pub(in crate::builtin) struct RequestMetrics {
 }
 
 impl RequestMetrics {
-    /// Counts a response by its status class, and records the time `after` which its head arrived.
+    /// Counts a response by its status class, and records its `latency`: the time until its head
+    /// arrived.
     pub(in crate::builtin) fn record_response(&self, status: u16, latency: Duration) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);

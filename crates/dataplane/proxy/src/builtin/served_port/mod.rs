@@ -138,8 +138,8 @@ impl ServedPort {
     /// the largest of their weights.
     pub(super) fn apply_route(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
-        // Several containers can have one address: if they share a network namespace, or if one has
-        // replaced the other.
+        // Several containers can have the same address, either because they share a network
+        // namespace or because one has replaced the other.
         let mut residences = HashMap::<_, Option<_>>::new();
         for endpoint in route.instances() {
             let residence = residences.entry(endpoint.address).or_default();
@@ -182,10 +182,10 @@ impl ServedPort {
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.token());
-            // Choose the signal that closes connections to this endpoint. If the route closes
-            // connections to unhealthy instances, use the instance's signal, which also fires when
-            // the service's data moves to another host. Otherwise use the signal for the service's
-            // home.
+            // Choose the signal that force-closes the connections to this endpoint. If the route is
+            // set to close connections to unhealthy instances, use the instance's own signal, which
+            // also fires when the service's data moves to another host. Otherwise use the signal
+            // that fires only for such a move.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             InstanceIdentity {
                 token: token.unwrap_or(0),
@@ -253,7 +253,7 @@ impl ServedPort {
             .then(|| lock(&self.route_info).stickiness.clone())?
     }
 
-    /// Selects an endpoint for a connection or a UDP session, except those in `tried`.
+    /// Selects an endpoint for a connection or a UDP session. Skips the endpoints in `tried`.
     pub(super) fn pick_endpoint(
         &self,
         affinity: Option<Affinity>,

@@ -39,7 +39,8 @@ impl ObservedProtocol {
         }
     }
 
-    /// Resets the observations, for when another service takes over the port.
+    /// Forgets what was observed about the protocol. Called when another service takes over the
+    /// port.
     pub(in crate::builtin) fn reset(&self) {
         self.is_http.store(false, Relaxed);
         self.speaks_first.store(false, Relaxed);

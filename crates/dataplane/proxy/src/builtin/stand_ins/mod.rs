@@ -43,7 +43,8 @@ pub(super) struct StandIns {
 
 #[derive(Debug)]
 enum UnixSocketState {
-    /// Not open yet: without routes, the proxy would treat every service as absent.
+    /// The socket is not open yet, because no routes have arrived. Without routes, the proxy would
+    /// treat every service as absent.
     AwaitingRoutes,
     Open(#[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>),
     Failed(String),
@@ -76,8 +77,9 @@ impl StandIns {
     pub(super) fn apply_routes(&mut self, routes: &Routes) {
         self.sessions.services.apply_scrape_targets(&routes.scrapes);
         self.sessions.services.apply_routes(&routes.named);
-        // The empty routes of a new proxy have version number 0. So do routes inherited from the
-        // previous proxy, which count as known if they list services.
+        // Decide whether real routes have arrived. A new proxy starts with empty routes whose
+        // version number is 0. Routes inherited from the previous proxy also have the number 0, but
+        // they count as real if they list any services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
         if are_known && matches!(self.socket_state, UnixSocketState::AwaitingRoutes) {
             self.open_unix_socket();

@@ -33,7 +33,8 @@ const TARGET_QUERY_PARAMETER: &str = "sidecar_target";
 /// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADER_FIELDS_MAX: usize = 64;
-/// Maximum duration of a connection. Prometheus waits for 10 s by default.
+/// Maximum duration of a connection to the scrape port. By default, Prometheus gives up on a scrape
+/// after only 10 s.
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// HTTP server on the scrape port of one stand-in.
@@ -137,7 +138,8 @@ impl ScrapeServer {
     }
 }
 
-/// Sends the request, and passes on all that the instance sends.
+/// Sends `request` to the instance, and relays everything that the instance sends back to the
+/// client.
 async fn relay(
     client: Socket<'_>,
     instance: &ProxyStream,

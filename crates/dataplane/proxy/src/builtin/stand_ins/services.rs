@@ -153,8 +153,8 @@ impl StandInRegistration {
         })
     }
 
-    /// Removes the ports without a socket or a connection. A service may listen on a different port
-    /// after each start.
+    /// Removes the service's ports that have neither a socket nor a connection. Such ports would
+    /// otherwise accumulate, since a service may listen on a different port after each start.
     pub(super) fn remove_unused_ports(&self) {
         let mut by_name = lock(&self.services.by_name);
         let Some(service) = by_name.get_mut(&self.name) else {
@@ -202,7 +202,8 @@ impl Drop for StandInRegistration {
     }
 }
 
-/// Applies the service's route to a port, or a route without endpoints if it has none.
+/// Applies the route of the service `name` to a port. If the service has no route for that port,
+/// applies a route without endpoints.
 fn apply_route(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
     match routes.get(name).and_then(|service| service.route(key)) {
         Some(route) => port.apply_route(route),

@@ -48,7 +48,8 @@ struct StandInSession {
     channel: StandInChannel,
     service: StandInRegistration,
     shared: Arc<ProxyState>,
-    /// Whether the stand-in can close ports on request: see [`Message::Hello`].
+    /// Whether the stand-in supports the message by which the proxy asks it to close a port: see
+    /// [`Message::Hello`].
     can_close: bool,
     ports: Vec<StandInPort>,
     /// The port for Prometheus scrapes. `scrape_server` serves it once it is open.
@@ -79,7 +80,7 @@ struct StandInHello {
     partners: Vec<String>,
 }
 
-/// Serves a stand-in until it disconnects, or until `stop`.
+/// Serves a stand-in until it disconnects or `stop` is cancelled.
 pub(super) async fn serve(
     channel: StandInChannel,
     services: Arc<StandInServices>,
@@ -112,10 +113,10 @@ pub(super) async fn serve(
         // could not be notified afterwards. A stand-in that is stopped normally waits for this
         // proxy. After a kill, Docker removes the network within milliseconds.
         if session.channel.is_closed() {
-            // The stand-in was killed. On a single host, killing a service's container closes its
-            // connections, so close them here too, including those through the service's other
-            // stand-ins. A normal stop leaves those open, because moving a service always stops a
-            // stand-in.
+            // The stand-in was killed. With plain Compose on one host, killing a service's
+            // container closes all connections to the service. Do the same here, including the
+            // connections through the service's other stand-ins. A normal stop leaves those other
+            // connections open, because every move of a service stops a stand-in.
             session.service.interruption.notify_waiters();
             session.connection_group.close_after(Duration::ZERO).await;
         } else {
@@ -217,8 +218,8 @@ impl StandInSession {
             }
             if self.can_close {
                 self.close_unserved_ports(&service, &routes, now).await?;
-                // Delay new connects only for a stand-in with `can_close`: older ones would not
-                // undo the delay when this proxy exits.
+                // Make new clients block in `connect` only if the stand-in reports `can_close`.
+                // Older stand-ins would not undo that socket setting when this proxy exits.
                 self.ports.iter_mut().for_each(StandInPort::delay_connects);
             }
             if let Some(refusals) = &refusals {
@@ -258,8 +259,8 @@ impl StandInSession {
             })
     }
 
-    /// Moves the scrape port to the first number that the service does not use. Returns whether the
-    /// service has targets.
+    /// Sets the Prometheus scrape port to the first candidate port number that the service does not
+    /// use itself. Returns whether the service has any scrape targets.
     async fn choose_scrape_port(&mut self) -> io::Result<bool> {
         let targets = self
             .service
@@ -268,8 +269,8 @@ impl StandInSession {
             .get(&self.service.name)
             .cloned();
         let targets = targets.unwrap_or_default();
-        // Routes inherited from a 0.4.0 proxy have no scrape targets, so check the service's ports
-        // too.
+        // Also check the service's own ports, since routes inherited from a proxy of version 0.4.0
+        // have no scrape targets.
         let service = self
             .service
             .routes_rx

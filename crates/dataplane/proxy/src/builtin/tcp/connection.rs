@@ -94,8 +94,8 @@ pub(in crate::builtin) struct ConnectFailure {
     last_tried: Option<Arc<Upstream>>,
 }
 
-/// Connects a client to an endpoint, and relays bytes until both sides are done. `early` holds
-/// bytes that were already read from the client, which are forwarded first.
+/// Connects a client to an endpoint, and relays bytes until both sides are done. The bytes in
+/// `already_read` came from the client, and are forwarded first.
 pub(in crate::builtin) async fn serve_tcp(
     client: TcpStream,
     caller: Caller,
@@ -208,8 +208,8 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     Err(ConnectFailure { last_tried })
 }
 
-/// Connects to one endpoint and records the result in the pool; `unheard_max` is passed to
-/// [`set_socket_options`].
+/// Connects to one endpoint, and records the success or failure in the port's endpoint pool.
+/// `user_timeout` is passed to [`set_socket_options`].
 ///
 /// # Errors
 /// When the endpoint refuses, or does not accept in time.
@@ -257,8 +257,9 @@ pub(in crate::builtin) async fn dial_endpoint(
         }
     };
     let now = Instant::now();
-    // Treat a slow connect as a network outage if the endpoint is also new or has left the routes:
-    // this host was then probably partitioned. A slow connect alone may be just one lost packet.
+    // Treat a slow connect as a network outage only if the endpoint is also new or has left the
+    // routes. Together, these signs suggest that this host was cut off from the cluster. A slow
+    // connect alone may be caused by just one lost packet.
     if now - began >= SLOW_CONNECT_THRESHOLD && (was_untried || selected.upstream().is_retired()) {
         reachability.record_connect_result(false, now);
     }
@@ -270,8 +271,8 @@ pub(in crate::builtin) async fn dial_endpoint(
             return Err(error);
         }
     };
-    // Check again: during the connect, the routes may have declared the host unresponsive, or it
-    // may have just come back and not be ready for clients yet.
+    // Check the host's reachability again. During the connect, the routes may have declared the
+    // host unresponsive, or the host may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(reachability, now)?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(now);

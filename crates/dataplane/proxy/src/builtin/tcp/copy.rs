@@ -31,11 +31,11 @@ use crate::builtin::{
     upstream::{Upstream, wait_for_host_loss},
 };
 
-/// After a write to the endpoint fails, its remaining data gets this long to reach the client
-/// before the connection is reset.
+/// After a write to the endpoint fails, the data that the endpoint has already sent gets this long
+/// to reach the client. The client's connection is then reset.
 const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for an endpoint to respond or close after its client has given up. If it does neither, the
-/// call counts as failed.
+/// Time that an endpoint gets to respond or to close the connection after the client has given up.
+/// If the endpoint does neither, the call counts as failed.
 const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
@@ -100,8 +100,8 @@ impl From<CopyError> for io::Error {
 /// the task can move between threads.
 struct ResponseWaitTimer {
     connected: Instant,
-    /// Start of the wait, in milliseconds after `connected`. Initially 0, since the endpoint may
-    /// have to speak first.
+    /// Time at which the client began to wait, in milliseconds after `connected`. Initially 0,
+    /// since in some protocols the client waits for the endpoint to speak first.
     since_millis: AtomicU64,
 }
 
@@ -164,8 +164,8 @@ pub(in crate::builtin) async fn copy_bidirectional(
                 // Keep relaying to the client: the endpoint may have sent an error, such as a
                 // response to an upload that is too large.
                 Err(CopyError::To(error)) => {
-                    // Only a reset is a failure: a write after the endpoint's graceful close yields
-                    // a broken pipe.
+                    // Count only a reset as a failed call. A broken pipe merely means that the
+                    // proxy wrote after the endpoint had closed the connection gracefully.
                     fail_call_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
                     is_broken.store(true, Relaxed);
                     let _ = Box::pin(timeout(FINAL_DATA_FLUSH_TIMEOUT, down)).await;
@@ -207,8 +207,8 @@ fn fail_call_if(has_failed: bool, call: &mut Option<&mut CallTracker<'_>>) {
     }
 }
 
-/// Fails once the endpoint has left the routes and its host is gone. A running host still sends
-/// ACKs, even if its agent or the instance has exited.
+/// Waits until the endpoint has left the routes and its host has stopped sending TCP ACKs, and then
+/// returns an error. A running host still sends ACKs, even if its agent or the instance has exited.
 async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();

@@ -56,7 +56,7 @@ struct DatagramStream {
     /// Sessions by number; `None` once the stream has ended.
     sessions: Mutex<Option<HashMap<u32, SessionHandle>>>,
     next_number: AtomicU32,
-    /// Whether new sessions need another stream.
+    /// Whether this stream accepts no new sessions, so that they have to open another stream.
     is_retired: AtomicBool,
     /// Notified whenever a session sends a datagram, which triggers the check for a blackholed
     /// stream.
@@ -81,7 +81,7 @@ pub(in crate::builtin) struct MessageQueue {
 
 impl TunnelUdpSession {
     /// Starts a session with the endpoint behind the tunnel at `address`. Cancels `refused` if the
-    /// instance refuses a datagram, or if the tunnel fails. `unheard_max` is as in
+    /// instance refuses a datagram, or if the tunnel fails. `user_timeout` is passed to
     /// [`set_socket_options`].
     pub(in crate::builtin) fn open(
         slot: &DatagramStreamSlot,
@@ -138,11 +138,11 @@ impl TunnelUdpSession {
         self.stream.queue.push(self.number, Some(datagram))
     }
 
-    /// Waits for a reply. Cancel safe.
+    /// Waits for a reply from the instance. Cancel safe.
     ///
     /// # Errors
-    /// `ConnectionAborted` if the session has lost its stream. Unless it was refused, another
-    /// stream may work.
+    /// `ConnectionAborted` if the session has lost its stream. A new session on another stream may
+    /// work, provided that the instance did not refuse this session.
     pub(in crate::builtin) async fn receive(&self) -> io::Result<Vec<u8>> {
         let reply = poll_fn(|cx| lock(&self.replies_rx).poll_recv(cx)).await;
         reply.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
@@ -206,10 +206,11 @@ impl DatagramStream {
         }
     }
 
-    /// Handles a firewall that has forgotten this stream's connection and drops its packets. New
-    /// sessions, and sessions without a reply yet, move to another stream. The others stay until
-    /// the stream fails, because moving would lose their socket at the instance and the outage may
-    /// be temporary. Completes if no session is left.
+    /// Handles a firewall that has lost its state for this stream's connection and now drops its
+    /// packets. New sessions, and sessions without a reply yet, move to another stream. Sessions
+    /// that have had a reply stay until the stream fails, because moving would cost them their
+    /// socket at the instance, and the outage may be temporary. Completes when no session is left
+    /// on this stream.
     async fn migrate_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
@@ -291,8 +292,8 @@ impl MessageQueue {
             u16::try_from(datagram.len())
         });
         let mut bytes = lock(&self.bytes);
-        // Close messages get a higher limit: if one is lost, its session holds a socket for as long
-        // as the stream lasts.
+        // Allow close messages to exceed the normal queue limit. If one were dropped, its session
+        // would hold a socket at the server for as long as the stream lasts.
         let most = QUEUE_BYTES_MAX * if datagram.is_some() { 1 } else { 2 };
         let Some(length) = length.ok().filter(|_| bytes.len() < most) else {
             return false;

@@ -68,16 +68,17 @@ impl Tunnels {
 pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
 
 impl GuestTunnels {
-    /// Closes idle connections before they start sending keep-alive probes. A burst of clients may
-    /// leave hundreds of them.
+    /// Closes idle tunnel connections before they would start sending keep-alive probes. This
+    /// matters because a burst of clients may leave hundreds of idle connections.
     pub fn close_long_idle_connections(&self) {
         for pool in lock(&self.0.pools).values() {
             pool.close_older_than(GUEST_IDLE_TIME_MAX);
         }
     }
 
-    /// Call after this machine has slept or changed networks. Gives new clients new connections,
-    /// and closes open ones that no longer work; their clients would otherwise wait for minutes.
+    /// Call this after the machine has slept or changed networks. New clients then get new tunnel
+    /// connections. Open connections that no longer work are closed, since their clients would
+    /// otherwise wait for minutes.
     pub fn recheck_connections(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {

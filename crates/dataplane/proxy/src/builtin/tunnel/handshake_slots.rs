@@ -22,12 +22,12 @@ use tokio_util::sync::CancellationToken;
 use super::outbound_handshakes::CONCURRENT_HANDSHAKES_MAX;
 use crate::lock;
 
-/// Time without progress after which a handshake may be evicted: longer than a round trip between
-/// any two hosts.
+/// Time without progress after which a handshake may be evicted. It is longer than a round trip
+/// between any two hosts.
 const HANDSHAKE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// If one IP address has more concurrent handshakes than this, they may be evicted. Twice the
-/// outbound limit of a host, since a host starts new handshakes while the last messages of earlier
-/// ones are still in flight.
+/// If one IP address has more concurrent handshakes than this, its handshakes may be evicted. The
+/// value is twice the number that a host runs at once as a client, since it starts new handshakes
+/// while the last messages of earlier ones are still in flight.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 2 * CONCURRENT_HANDSHAKES_MAX;
 
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(in crate::builtin) struct HandshakeSlot {
     pub(in crate::builtin) evicted: CancellationToken,
 }
 
-/// Progress of an inbound handshake, by what the client has sent.
+/// Progress of an inbound TLS handshake, judged by what the client has sent so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::builtin) enum HandshakeStage {
     /// The client has not yet sent enough bytes for a TLS ClientHello.

@@ -84,7 +84,7 @@ pub(super) enum StreamResponse {
     Refused = 2,
 }
 
-/// Tunnels of one proxy, in both directions.
+/// State of all inbound and outbound tunnels of one proxy: keys, connections and counters.
 #[derive(Debug, Default)]
 pub(super) struct Tunnels {
     /// Source IP address for connections to other hosts; `None` unless gossip is bound to a
@@ -143,7 +143,8 @@ impl Tunnels {
         }
     }
 
-    /// Returns whether `settings` is the same allocation as the settings in force.
+    /// Returns whether `settings` points to the very settings that are already applied. Compares
+    /// pointers, not contents.
     pub(super) fn uses_same_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
         Arc::ptr_eq(&lock(&self.settings), settings)
     }

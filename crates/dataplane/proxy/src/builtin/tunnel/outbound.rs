@@ -1,7 +1,7 @@
 //! Client side of tunnels: opens streams, and keeps idle connections to each host.
 //!
-//! A firewall may lose its state for these connections and drop their packets. That looks like a
-//! dead host, except that the host accepts a new connection: see [`Tunnels::is_blackholed`].
+//! A firewall may lose its state for these connections and drop their packets. The remote host then
+//! seems dead, but still accepts a new connection. [`Tunnels::is_blackholed`] detects that case.
 
 use std::{
     future::poll_fn,
@@ -38,7 +38,7 @@ const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that the tunnel server can always forward without waiting for the instance to
-/// read: the smallest socket send buffer of Linux.
+/// read. It equals the smallest send buffer that Linux gives a socket.
 const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
 /// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
 /// Most responses arrive earlier, so the check rarely runs.
@@ -46,7 +46,8 @@ const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When a host turns out to have closed one pooled connection, its other idle connections are
 /// dropped too, except those used within this time.
 const TRUSTED_IDLE_AGE_MAX: Duration = Duration::from_secs(1);
-/// How long the status shows a failed handshake, unless a later one succeeds.
+/// How long a failed handshake is shown in the proxy's status. A successful handshake clears it
+/// earlier.
 const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// Number of idle outbound tunnel connections in this process.
@@ -65,7 +66,7 @@ pub(in crate::builtin) struct TunnelStream {
 pub(super) struct TunnelPool {
     /// Idle connections, with the most recently used one last.
     idle: Mutex<Vec<IdleChannel>>,
-    /// Maximum number of idle connections to all hosts.
+    /// Maximum total number of idle connections, over all hosts.
     idle_max: usize,
     handshakes: HandshakeQueue,
     /// Start time of the last probe in which the host accepted a connection. Locked during a probe.
@@ -99,8 +100,8 @@ impl Tunnels {
             .or_insert_with(|| Arc::new(TunnelPool::new(self.idle_max)))
             .clone();
         let gossip_port = self.gossip_port;
-        // Only new connections count as attempts, since any number of pooled ones may have been
-        // closed.
+        // Only new connections count against the attempt limit, since the server may have closed
+        // any number of pooled ones.
         let mut attempts = 0;
         loop {
             let idle = pool.take();
@@ -119,8 +120,8 @@ impl Tunnels {
                     tokio::select! {
                         biased;
                         response_code = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => response_code,
-                        // Check only pooled connections, since a firewall cannot have forgotten a
-                        // new one.
+                        // Check for dropped packets only on a connection from the pool. A firewall
+                        // can lose its state for an idle connection, but not for a new one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
                             // Reset the connection, so that the request cannot arrive late.
                             channel.force_close();
@@ -161,8 +162,9 @@ impl Tunnels {
     }
 
     /// Detects that a firewall drops the packets of this connection. Returns `true` if the host
-    /// accepts a new connection but does not acknowledge the data just sent, and then closes the
-    /// older idle connections. Does not complete while the host is unreachable.
+    /// accepts a new connection but does not acknowledge the data just sent on this one. In that
+    /// case, also closes the older idle connections to the host. Does not complete while the host
+    /// is unreachable.
     async fn is_blackholed(&self, channel: &TlsChannel, pool: &TunnelPool) -> bool {
         let sent = Instant::now();
         tokio::time::sleep(ACK_CHECK_DELAY).await;
@@ -329,9 +331,10 @@ impl Drop for TunnelStream {
         if self.channel.is_aborted() {
             return;
         }
-        // The server may still be forwarding a long stream to a slow instance, and the next request
-        // would wait for that. So run an extra, empty stream: its end shows that the server is
-        // done.
+        // After a long stream, the server may still be forwarding data to a slow instance, which
+        // would delay the next request on this connection. So open an extra, empty stream before
+        // pooling the connection. The server ends that stream only when it has finished the long
+        // one.
         let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES;
         let mut release = PendingPoolReturn {
             channel: self.channel.clone(),
@@ -350,7 +353,8 @@ impl Drop for TunnelStream {
     }
 }
 
-/// Connection on its way back to the pool, after its stream was dropped.
+/// A tunnel connection whose stream was dropped. It returns to the pool once the server has ended
+/// that stream too.
 struct PendingPoolReturn {
     channel: Arc<TlsChannel>,
     pool: Arc<TunnelPool>,

@@ -59,7 +59,7 @@ impl HandshakeQueue {
     /// Waits for the response to a handshake, which the other host may have queued.
     ///
     /// # Errors
-    /// Any error of `answer`; `TimedOut` if no handshake has succeeded during the last
+    /// Any error of `response`; `TimedOut` if no handshake has succeeded during the last
     /// `stall_timeout` of the wait.
     pub(super) async fn wait_for_response<T>(
         &self,

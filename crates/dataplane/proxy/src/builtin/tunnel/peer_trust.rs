@@ -97,8 +97,9 @@ impl Tunnels {
     pub(super) fn register(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
-        // Check trust only after registering, so that no concurrent key change is missed. This
-        // check covers earlier changes, and later ones find the connection in the list.
+        // Check trust only after adding the connection to the list, so that no concurrent key
+        // change is missed. This check catches any earlier key change, and a later one will find
+        // the connection in the list.
         self.require_trusted_peer(&channel)?;
         self.handshakes_total.fetch_add(1, Relaxed);
         Ok(channel)
@@ -220,9 +221,9 @@ impl Tunnels {
         }
     }
 
-    /// Applies the expelled hosts and valid guests from `later`, the settings of a newer proxy
-    /// process. The keys are not updated, since peers send proofs of new keys only to that newer
-    /// proxy.
+    /// Applies the expelled hosts and valid guests from `newer`, the trust settings of the proxy
+    /// process that has replaced this one. The keys are not updated, since peers send proofs of new
+    /// keys only to the newer proxy.
     pub(in crate::builtin) fn apply_revocations(&self, newer: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
@@ -232,8 +233,9 @@ impl Tunnels {
         drop(settings);
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
-            // If a host was newly expelled, close all connections that use the shared key: they do
-            // not identify their host, so it may be the expelled one.
+            // If a host was newly expelled, also close all connections that were authenticated with
+            // the shared key. That key does not identify the peer, so any of them may belong to the
+            // expelled host.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
             if is_suspect || self.evaluate_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
@@ -241,8 +243,8 @@ impl Tunnels {
         }
     }
 
-    /// Reconnects to a host until its `doubtful` connections are valid again, and closes those that
-    /// are still invalid after the timeout.
+    /// Reconnects to the host at `address` until its `unverified` connections are trusted again.
+    /// Closes those that are still not trusted after the timeout.
     async fn reauthenticate_peer(
         self: Arc<Self>,
         address: SocketAddr,
@@ -257,7 +259,8 @@ impl Tunnels {
         let renewing = async {
             let mut retries = Backoff::new(REAUTH_BACKOFF_MIN, REAUTH_BACKOFF_MAX);
             loop {
-                // A rejection is not final: the peer's proxy may get the same keys in a moment.
+                // Keep trying after a rejection, since the peer's proxy may receive the new keys in
+                // a moment.
                 if let Ok(identity) = self.probe_identity(address).await {
                     self.assign_identity(&invalid(), &identity);
                     if invalid().is_empty() {
@@ -285,8 +288,8 @@ impl Tunnels {
         Ok(lock(&channel.peer).identity.clone())
     }
 
-    /// Sets the peer identity of those `channels` whose peer has no host key. `answer` is the
-    /// identity that a new connection to their address has proved.
+    /// Sets the peer identity of those `channels` whose peer has no host key. They get the identity
+    /// `proved`, which the host at their address has just proved on a new connection.
     fn assign_identity(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
         // Accept a host key as the identity of older connections, since their host may have been
         // upgraded from a proxy without one. Do not accept it once any host has been expelled: the

@@ -29,9 +29,9 @@ use crate::{
 
 /// Maximum length of the data in a frame.
 const FRAME_DATA_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of bytes that one system call reads from the socket. Also the maximum payload of
-/// one write. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK,
-/// or for a final partial segment.
+/// Maximum number of bytes that one system call reads from the socket, and maximum payload of one
+/// write. The value is large because each call causes extra work in the TCP stacks of both hosts,
+/// such as an ACK or a final partial segment.
 pub(in crate::builtin) const BYTES_PER_SYSCALL_MAX: usize = 4 * FRAME_DATA_BYTES_MAX;
 const FRAMES_PER_SYSCALL: usize = BYTES_PER_SYSCALL_MAX / FRAME_DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
@@ -310,8 +310,8 @@ impl TlsChannel {
         lock(&self.state).frames.is_last = true;
     }
 
-    /// Allows no further stream, and tells the client. Only the task that uses the connection may
-    /// call this.
+    /// Marks the connection as not reusable, and tells the client not to open further streams on
+    /// it. Only the task that uses the connection may call this.
     pub(in crate::builtin) fn announce_no_more_streams(&self) {
         self.mark_not_reusable();
         // Ignore a write error: the next read reports the broken connection.
@@ -327,8 +327,8 @@ impl TlsChannel {
         is_would_block(&self.try_read(&mut [0])) && !self.is_retired()
     }
 
-    /// Asks the peer proxy to send the instance a TCP ACK at once. Sends at most one such request
-    /// until more data is written, since one per response is enough.
+    /// Asks the peer proxy to send the instance a TCP ACK at once. Further calls do nothing until
+    /// more data is written, since one ACK per response is enough.
     pub(in crate::builtin) fn request_quick_ack(&self) {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
@@ -351,8 +351,8 @@ impl TlsChannel {
     /// next one.
     ///
     /// # Errors
-    /// If the peer sends more data, just as a closed TCP socket would reset the connection. The
-    /// connection is then unusable.
+    /// Fails if the peer sends more data instead of ending the stream. The connection is then
+    /// unusable, just as a closed TCP socket resets its connection when data arrives.
     pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ended = self.poll_read(cx, &mut [0])?;
         if let Poll::Ready(1..) = ended {
@@ -393,8 +393,8 @@ impl ChannelState {
         Ok(filled)
     }
 
-    /// Sends a control frame, unless this side has ended the stream: the peer may have closed its
-    /// socket by now.
+    /// Sends a control frame. Sends nothing if this side has already ended the stream, since the
+    /// peer may have closed its socket by then.
     fn send_control_frame(&mut self, signal: ControlFrame, tcp: &TcpStream) -> io::Result<()> {
         match self.has_sent_end {
             true => Ok(()),
@@ -402,7 +402,8 @@ impl ChannelState {
         }
     }
 
-    /// Sends at most [`BYTES_PER_SYSCALL_MAX`] in frames.
+    /// Splits `data` into frames and sends them. `data` must be at most [`BYTES_PER_SYSCALL_MAX`]
+    /// long.
     fn send_data(&mut self, data: &[u8], tcp: &TcpStream) -> io::Result<()> {
         let mut headers = [[0; 4]; FRAMES_PER_SYSCALL];
         let mut frames = [[IoSlice::new(&[]); 2]; FRAMES_PER_SYSCALL];

@@ -119,7 +119,7 @@ impl Keyring {
         keys.iter().map(pass).collect()
     }
 
-    /// Returns whether one of the proofs in `passes` shows that `host` has a valid gossip key.
+    /// Returns whether one of the `proofs` shows that `host` has a valid gossip key.
     pub(super) fn accepts_key_proofs(&self, host: Fingerprint, proofs: &[GossipKeyProof]) -> bool {
         self.keys
             .iter()

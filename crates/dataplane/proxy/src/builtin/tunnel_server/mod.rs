@@ -47,8 +47,8 @@ const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration:
 pub struct TunnelAcceptor(pub(super) Arc<ProxyState>);
 
 impl TunnelAcceptor {
-    /// Waits for a handshake slot, and then serves a connection in the background. Resets it if it
-    /// is not a tunnel.
+    /// Waits for a handshake slot, and then serves the connection in a background task. Resets the
+    /// connection if it does not start with a TLS handshake.
     pub async fn accept(&self, tcp: TcpStream) {
         let Ok(ip) = tcp.peer_addr().map(|peer| peer.ip().to_canonical()) else {
             return;
@@ -238,8 +238,8 @@ async fn reject_stream(
     channel.write(&[response as u8]).await
 }
 
-/// Relays a stream until both sides have closed their half. Any other end resets the connection to
-/// the instance.
+/// Relays a tunnel stream to and from the instance until both sides have closed their half. If the
+/// relay ends in any other way, the connection to the instance is reset.
 async fn relay(
     channel: &TlsChannel,
     link: &ProxyStream,

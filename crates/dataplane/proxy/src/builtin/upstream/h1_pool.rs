@@ -23,11 +23,11 @@ const IDLE_CONNECTIONS_MAX: usize = 1024;
 /// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s;
 /// the pool should close them earlier.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum idle time of a connection that is used for a non-retryable request, which must not race
-/// with the server closing it. No server closes a connection this soon.
+/// A request that cannot be retried reuses only a connection that has been idle for less than this.
+/// No server closes an idle connection so soon, so the request cannot race with the close.
 const NON_RETRYABLE_IDLE_DEFAULT: Duration = Duration::from_millis(100);
-/// If the endpoint announces its idle timeout, half of that replaces `NON_RETRYABLE_IDLE_DEFAULT`, up
-/// to this maximum.
+/// If the endpoint announces its idle timeout, half of that timeout is used instead of
+/// `NON_RETRYABLE_IDLE_DEFAULT`, but no more than this.
 const NON_RETRYABLE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum idle time of a connection that a client has authenticated. Normally the client
@@ -90,8 +90,9 @@ impl IdleConnection {
             stream,
             expires_at: now + idle_limit,
             safe_until: now + safe_idle_limit,
-            // An authenticated connection gets non-retryable requests at any age, so it keeps the
-            // frequent probes that detect a dead peer.
+            // Keep the frequent keep-alive probes on an authenticated connection, so that a dead
+            // peer is noticed. Such a connection is used for non-retryable requests however long it
+            // has been idle.
             relax_keepalive_at: Some(
                 now + login.map_or(DEFAULT_KEEPALIVE_RESTORE_DELAY, |_| idle_limit),
             ),
@@ -108,9 +109,10 @@ pub(in crate::builtin) struct H1Pool {
 
 impl H1Pool {
     /// Takes the most recently used open connection that is authenticated as `login`, or an
-    /// unauthenticated one if `login` is `None`. If `surely` is set, returns `None` rather than a
-    /// connection that the endpoint may be about to close. If the connection was switched to
-    /// infrequent keep-alive probes while idle, restores its socket options with `unheard_max`.
+    /// unauthenticated one if `login` is `None`. If `skip_near_expiry` is set, returns `None`
+    /// rather than a connection that the endpoint may be about to close. If the connection was
+    /// switched to infrequent keep-alive probes while idle, restores its socket options with
+    /// `user_timeout`.
     pub(in crate::builtin) fn take(
         &self,
         now: Instant,

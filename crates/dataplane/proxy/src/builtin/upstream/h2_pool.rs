@@ -26,8 +26,8 @@ use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. It is short because a
-/// firewall may have forgotten an older connection, and a request that is lost that way often
-/// cannot be retried.
+/// firewall may lose its state for a connection that is idle for longer. The next request on that
+/// connection would be lost, and often could not be retried.
 const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
@@ -125,9 +125,9 @@ impl H2Connection {
 }
 
 impl H2Pool {
-    /// Records the result of a handshake of `client`, and reserves a stream on the new connection.
-    /// An `Err` in `sender` holds the time for which the endpoint is assumed to support only
-    /// HTTP/1.1.
+    /// Records the result of an HTTP/2 handshake that was made for `client`, and reserves a stream
+    /// on the new connection. If the handshake failed, `sender` is an `Err` with the time for which
+    /// to use only HTTP/1.1 with this endpoint.
     pub(in crate::builtin) fn add_and_reserve_stream(
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,

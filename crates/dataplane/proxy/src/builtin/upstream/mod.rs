@@ -1,5 +1,5 @@
-//! State of one endpoint: its counters, its latency, and its pooled connections. It outlives its
-//! entry in the endpoint pool for as long as connections use it.
+//! State of one endpoint: its counters, its latency, and its pooled connections. After the endpoint
+//! is removed from the endpoint pool, this state lives on for as long as connections use it.
 
 pub(super) mod h1_pool;
 pub(super) mod h2_pool;
@@ -32,7 +32,8 @@ const LATENCY_FLOOR_MICROS: u64 = 20_000;
 /// Smoothing divisor of the moving average: a sample moves the average by an eighth of the
 /// difference.
 const LATENCY_SMOOTHING_DIVISOR: u64 = 8;
-/// Half-life of the average latency without a sample, so that a slow endpoint is tried again.
+/// While no responses arrive, the average latency halves in this time. An endpoint that was slow is
+/// therefore tried again eventually.
 const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
 
 /// One endpoint of a route, with its counters, latency and pooled connections.
@@ -174,12 +175,12 @@ impl Upstream {
     }
 
     /// Returns the time of the last accepted connection or response. If there was none, returns the
-    /// endpoint's creation time, since it had just been found healthy then.
+    /// time at which the endpoint was added, since its instance had just been found healthy then.
     pub(super) fn last_contact(&self) -> Instant {
         self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
     }
 
-    /// Records a response's status, and the time `after` which its head arrived.
+    /// Records a response's status and its `latency`: the time until its head arrived.
     pub(super) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
         self.record_contact(now);
         self.requests.record_response(status, latency);
@@ -212,7 +213,7 @@ fn millis_between(start: Instant, now: Instant) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Moving average that decays without samples.
+/// Moving average of an endpoint's latency. It decays towards zero while no samples arrive.
 #[derive(Debug)]
 struct LatencyAverage {
     start: Instant,

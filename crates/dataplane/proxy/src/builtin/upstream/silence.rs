@@ -18,12 +18,14 @@ use catalog::SILENT_HOST_GRACE_PERIOD;
 
 use crate::lock;
 
-/// Time without an attempt after which the next failure counts as a new outage.
+/// If no connection was attempted for this long, the next failed attempt counts as the start of a
+/// new outage.
 const OUTAGE_RESET_INTERVAL: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
-/// Time that a returning host needs to sync its service records with its peers and to run a health
-/// check again.
+/// Time that a host needs after an outage to sync its service records with its peers and to run a
+/// health check again. Until then it may not know that its primary has become a standby, so clients
+/// of services with such roles may not connect.
 const PRIMARY_ROLE_SYNC_DELAY: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.

@@ -26,10 +26,12 @@ use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
 const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
-/// In each TIME_WAIT period, the proxy lets the kernel pick source ports until it has used the port
-/// range divided by this number. After that, the proxy binds ports explicitly. The kernel's search
-/// for a free port gets slow once half of the range is used. Up to four times this share can be in
-/// TIME_WAIT at once: two periods each for local clients and for tunnels.
+/// In each TIME_WAIT period, the kernel picks the source ports until one in this many ephemeral
+/// ports has been used. After that, the proxy binds ports explicitly.
+///
+/// The share is small because the kernel's search for a free port gets slow once half of the range
+/// is used. Up to four such shares can be in TIME_WAIT at once: those of two periods, for both
+/// local clients and tunnels.
 const KERNEL_CHOSEN_PORTS_DIVISOR: usize = 8;
 /// Number of source ports that a connection tries to bind before it lets the kernel pick one.
 const BIND_ATTEMPTS_MAX: usize = 8;

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 
-/// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache
-/// to longer than any client waits. The last bucket has no bound.
+/// Upper bounds of the latency histogram's buckets, in microseconds. They range from the latency of
+/// an in-memory cache to longer than any client waits. One more bucket, without a bound, holds all
+/// longer times.
 pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
@@ -28,7 +29,8 @@ pub struct PlaneStatus {
     /// Status of each TCP port, by ServicePort.
     #[serde(skip)]
     pub ports: PortMap<PortStatus>,
-    /// Status of each UDP port, by ServicePort. Its connection counters count sessions.
+    /// Status of each UDP port, by ServicePort. For these ports, the connection counters count UDP
+    /// sessions.
     #[serde(skip)]
     pub udp: PortMap<PortStatus>,
     /// Status of the ports that stand-in containers have passed to the proxy.
@@ -90,7 +92,8 @@ pub struct TunnelStatus {
     pub streams_open: u64,
     /// Number of streams that other hosts have requested.
     pub streams_total: u64,
-    /// Streams refused: this host does not announce the instance, or cannot connect to it.
+    /// Number of streams that were refused because this host does not announce the requested
+    /// instance or cannot connect to it.
     pub streams_refused: u64,
     /// Bytes relayed from tunnel streams to this host's instances.
     pub to_instances_bytes: u64,
@@ -112,7 +115,8 @@ impl PlaneStatus {
         }
     }
 
-    /// Whether a client of any host has reached this TCP port of a local instance of a service.
+    /// Returns whether any client, on this host or another, has reached the local instance of
+    /// `service` at the TCP `address`.
     pub fn has_instance_been_called(&self, service: &str, address: SocketAddr) -> bool {
         let stand_ins = self.stand_ins.services.iter();
         let named = stand_ins
@@ -220,7 +224,7 @@ pub struct PortStatus {
     pub refused_total: u64,
     /// Address of the client that was refused last.
     pub last_refused: Option<IpAddr>,
-    /// Addresses of some other clients that were refused before, the latest last.
+    /// Addresses of a few other clients that were refused before `last_refused`, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused_earlier: Vec<IpAddr>,
     /// Failed attempts to connect to an endpoint; one connection may try several endpoints.
@@ -245,7 +249,8 @@ impl PortStatus {
         port.requests_total += self.requests_total;
         port.connections_total += self.connections_total;
         for endpoint in &self.endpoints {
-            // In tcp mode connections take the place of requests, and have no latency.
+            // In tcp mode there are no request metrics. Connection counts are reported instead,
+            // without a latency.
             let requests = endpoint.requests.as_ref();
             let total = requests.map(|requests| requests.buckets.iter().sum());
             let failed = requests.map(|requests| requests.failed);
@@ -292,7 +297,7 @@ impl PortStatus {
 pub struct EndpointStatus {
     /// Address of the endpoint, or of its tunnel.
     pub address: SocketAddr,
-    /// The instance behind the tunnel, if there is one.
+    /// If the endpoint is reached through a tunnel, the instance port at the other end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
     /// Number of open connections, including those still connecting. In http and ws mode, the
@@ -302,7 +307,8 @@ pub struct EndpointStatus {
     pub connections_total: u64,
     /// Failed attempts to connect.
     pub connect_failures: u64,
-    /// Whether the endpoint is ejected: selected last because it recently could not be reached.
+    /// Whether the endpoint is ejected from load balancing because it recently could not be
+    /// reached. An ejected endpoint is tried only after all others.
     pub avoided: bool,
     /// Number of times that the endpoint was ejected.
     #[serde(default)]
@@ -319,7 +325,8 @@ pub struct EndpointStatus {
 }
 
 impl EndpointStatus {
-    /// Addresses of the endpoint, as in [`routes::Endpoint::destination`].
+    /// Returns the endpoint's address together with its tunnel, as
+    /// [`routes::Endpoint::destination`] does.
     pub fn destination(&self) -> Destination {
         Destination {
             tunnel: self.tunnel,

@@ -36,8 +36,8 @@ pub struct HaproxyStatus {
 }
 
 impl HaproxyStatus {
-    /// Counts a start or reload of HAProxy. `is_revival` means that HAProxy was restarted after it
-    /// had died.
+    /// Counts a start or reload of HAProxy. `is_restart_after_crash` means that HAProxy was started
+    /// because it had died.
     pub fn count_reload(&mut self, is_restart_after_crash: bool) {
         self.reloads += 1;
         self.last_reload = Some(jiff::Timestamp::now().to_string());

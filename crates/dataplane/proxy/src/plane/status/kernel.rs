@@ -56,9 +56,9 @@ pub struct KernelStatus {
     pub dead_endpoints: usize,
     /// Services in tcp mode that the built-in proxy serves instead, by ServicePort, with the reason.
     pub left_to_builtin: Arc<BTreeMap<u16, String>>,
-    /// Services that the kernel serves, by ServicePort, as of some seconds ago.
+    /// Services that the kernel serves, by ServicePort. May be a few seconds out of date.
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
-    /// UDP services that the kernel serves, by ServicePort, as of some seconds ago.
+    /// UDP services that the kernel serves, by ServicePort. May be a few seconds out of date.
     pub udp_ports: Arc<BTreeMap<u16, KernelPort>>,
 }
 
@@ -115,14 +115,15 @@ fn micros<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S:
 pub struct KernelPort {
     /// The service that owns the port.
     pub service: String,
-    /// Whether the kernel serves only clients on the host itself. Containers may be unable to reach
-    /// an endpoint directly, so the built-in proxy serves them.
+    /// Whether the kernel serves this port only for processes on the host itself. In that case the
+    /// built-in proxy serves the containers, which may be unable to reach an endpoint directly.
     pub host_only: bool,
     /// Endpoints to which the port's connections go, ordered by address.
     pub endpoints: Vec<KernelEndpoint>,
 }
 
-/// An endpoint of a ServicePort. Its connection count starts when it is added to the route.
+/// An endpoint of a ServicePort that the kernel serves. Connections are counted from the time at
+/// which the endpoint was added to the route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KernelEndpoint {
     /// Address of the endpoint.

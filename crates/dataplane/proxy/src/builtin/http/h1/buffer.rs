@@ -15,11 +15,14 @@ use super::{
 };
 use crate::builtin::link::Socket;
 
-/// Size of one read, in bytes. Only a longer head makes a buffer grow.
+/// Initial size of a read buffer in bytes. A buffer grows only to hold a message head that is
+/// longer than this.
 pub(super) const BUFFER_BYTES: usize = 16 * 1024;
-/// Maximum number of spare buffers of each kind that a thread keeps.
+/// Maximum number of unused read buffers that a thread keeps in its pool. Write buffers have the
+/// same limit.
 const SPARE_BUFFERS_MAX: usize = 32;
-/// Maximum capacity of a write buffer that is kept, in bytes.
+/// Maximum capacity in bytes of a write buffer that is returned to the pool. Larger buffers are
+/// freed.
 const SPARE_BUFFER_BYTES_MAX: usize = 2 * BUFFER_BYTES;
 
 thread_local! {
@@ -52,8 +55,9 @@ impl ReadBuffer {
         self.start == self.end
     }
 
-    /// Parses a head once it may be complete, and consumes it. `parse` returns the head's length
-    /// and its parsed form. The first `known` bytes were examined by an earlier call.
+    /// Parses the message head in the buffer once it may be complete, and consumes its bytes.
+    /// `parse` returns the head's length and its parsed form. `searched` is the number of bytes
+    /// that earlier calls have already scanned for the end of the head.
     pub(super) fn parse_head<T>(
         &mut self,
         searched: &mut usize,

@@ -117,9 +117,9 @@ impl ChunkedDecoder {
         self.trailers
     }
 
-    /// Decodes the body bytes at the start of `input`, and writes them to `out` in the encoding
-    /// `form`. Returns the number of bytes consumed, which is all of `input` unless the body ends
-    /// within it.
+    /// Decodes the body bytes at the start of `input`, and writes them to `out` in the given
+    /// `encoding`. Returns the number of bytes consumed, which is all of `input` unless the body
+    /// ends within it.
     ///
     /// # Errors
     /// When the input is not a valid chunked body. What was written to `out` before the error is
@@ -214,8 +214,8 @@ impl ChunkedDecoder {
                         self.finish_trailers(encoding, out)?;
                         ChunkState::Finished
                     }
-                    // The trailers end with a bare LF. The sender has finished, so waiting for CR
-                    // LF would hang.
+                    // Reject trailers that end with a bare LF. The sender considers the body
+                    // finished, so waiting for a CR LF would hang.
                     [b'\n'] | [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n'] => {
                         return Err(ChunkError::Trailers);
                     }

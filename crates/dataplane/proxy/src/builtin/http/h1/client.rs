@@ -44,8 +44,8 @@ use crate::builtin::{
 };
 
 /// Delay before a client's half-close (EOF) is forwarded to the endpoint. Some endpoints abort a
-/// request on EOF. The delay lets a client that has merely finished sending still get a quick
-/// response from them.
+/// request when they see EOF. The delay gives them time to respond first, in case the client has
+/// merely finished sending and still wants the response.
 const EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
 
 impl ClientConnection<'_> {
@@ -208,8 +208,9 @@ impl<'a> ClientSide for H1Client<'a> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.has_stopped_sending() {
-            // Keep the connection even while the proxy is shedding clients, since closing it would
-            // abort the upload. A later response closes it.
+            // Keep the client's connection open even if the proxy wants to close client
+            // connections, since closing it now would abort the upload. It is closed after a later
+            // response instead.
             ClientReuse::AfterUpload
         } else if progress.is_complete() && !self.shared.should_close_clients(self.port) {
             ClientReuse::Possible
@@ -279,7 +280,8 @@ impl H1Client<'_> {
             exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let mut head = waiting.await?;
         let mut at = exchange.record_head(attempt, head.status);
-        // An upgrade needs a client that has asked for it, and whose request is complete.
+        // Accept a protocol upgrade (status 101) only if the client asked for one and its request
+        // has been sent completely.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
             return Err(ProxyError::unrequested_upgrade().into());
         }
@@ -393,8 +395,9 @@ impl H1Client<'_> {
 
 impl RequestRemainder<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
-    /// only with an error, such as when the endpoint has left the routes and its host is gone. That
-    /// case is checked here because the endpoint connection has no timeout during an upload.
+    /// only with an error. One such error is that the endpoint has left the routes and its host is
+    /// gone. This function has to detect a lost host itself, because the endpoint connection has no
+    /// timeout during an upload.
     async fn send_and_watch_client(
         &mut self,
         to: &Writer<'_>,
@@ -419,8 +422,9 @@ impl RequestRemainder<'_> {
         }
     }
 
-    /// Reads and drops the part of the body that the endpoint has declined, since the response told
-    /// the client that the connection stays open. Returns whether the next request can now be read.
+    /// Reads and drops the part of the request body that the endpoint did not want. This is needed
+    /// because the response told the client that its connection stays open. Returns whether the
+    /// next request can now be read.
     async fn discard_body(&mut self) -> bool {
         let discarding =
             tokio::time::timeout(LINGER_TOTAL_TIMEOUT, self.body.discard(&mut self.from));

@@ -49,8 +49,8 @@ impl H1Connection {
     }
 
     /// Takes an idle connection from the pool, or opens a new one. If the client has authenticated
-    /// a connection (`login`), that connection is preferred. Apart from it, a request that cannot
-    /// be retried gets no pooled connection that the endpoint may be about to close.
+    /// a connection (`login`), that connection is preferred. Among the other pooled connections, a
+    /// request that cannot be retried skips those that the endpoint may be about to close.
     ///
     /// # Errors
     /// When connecting to the endpoint fails.
@@ -94,7 +94,8 @@ impl H1Connection {
         })
     }
 
-    /// Reserves the connection for the client that authenticates it.
+    /// Reserves the connection for the client that is logging in on it with NTLM or Negotiate, so
+    /// that no other client's request uses it.
     pub(super) fn reserve_for_auth(&mut self, upstream: &Arc<Upstream>) -> ConnectionAuth {
         static NEXT_LOGIN_ID: AtomicU64 = AtomicU64::new(0);
         let (upstream, number) = (upstream.clone(), NEXT_LOGIN_ID.fetch_add(1, Relaxed));

@@ -15,8 +15,8 @@ use crate::builtin::http::header_fields::{
     HeaderKind, authenticates_connection, list_contains, list_items, parse_digits,
 };
 
-/// Maximum total length of the Connection headers, in bytes. Limited because their value is
-/// searched for the name of every other header.
+/// Maximum total length of the Connection headers, in bytes. The limit bounds the cost of searching
+/// their value for the name of every other header.
 const CONNECTION_HEADER_BYTES_MAX: usize = 1024;
 /// Number of header fields that fit into the array on the stack. Nearly all heads have fewer.
 const HEADERS_ON_STACK_MAX: usize = 100;
@@ -69,7 +69,7 @@ pub(super) fn may_contain_head_end(bytes: &[u8], searched: usize) -> bool {
     false
 }
 
-/// Framing of a body, which determines its end.
+/// How the receiver of a message finds the end of its body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
     Empty,

@@ -106,7 +106,7 @@ impl ConnectionNextStep {
     }
 }
 
-/// Connection of a client, with its state.
+/// State of one HTTP/1.1 connection from a client.
 #[derive(Debug)]
 struct ClientConnection<'a> {
     client: &'a mut TcpStream,

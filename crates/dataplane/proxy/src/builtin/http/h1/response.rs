@@ -43,7 +43,8 @@ pub(super) struct ResponseProperties {
     pub(super) keeps_client: bool,
 }
 
-/// Whether a client's connection can serve another request, as known before the response.
+/// Whether a client's connection can serve another request, as far as that is known before the
+/// response arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientReuse {
     Possible,
@@ -81,9 +82,9 @@ impl ParsedResponseHead<'_> {
     }
 }
 
-/// Parses the head of a response and passes it to `take`. `is_head` means that the request had the
-/// method HEAD. Returns `None` while the head is incomplete; otherwise its length and the result of
-/// `take`.
+/// Parses the head of a response and passes it to `on_head`. `is_head` means that the request had
+/// the method HEAD. Returns `None` while the head is incomplete; otherwise its length and the
+/// result of `on_head`.
 ///
 /// # Errors
 /// When the head is invalid.
@@ -164,7 +165,8 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
     Some(name.escape_ascii().to_string())
 }
 
-/// Like [`parse_head`], but rejects folded fields.
+/// Like [`parse_head`], but rejects header fields that continue on a second line (obsolete line
+/// folding).
 fn parse_unfolded<T>(
     bytes: &[u8],
     is_head: bool,
@@ -249,9 +251,9 @@ pub(super) fn parse_and_rewrite_head(
             // Close the connection: the client got no `100 Continue`, so its next bytes could be
             // either the body or another request.
             ClientReuse::AfterUpload if request.expects_continue => false,
-            // The upload is still running. Clients such as curl stop uploading when a response
-            // closes the connection, so close it after an error status. Keep it open if that status
-            // is a step of a connection-based login (NTLM, Negotiate).
+            // The upload is still running. After an error status, close the connection, which makes
+            // clients such as curl stop uploading. But keep it open if the error status is a step
+            // of a connection-based login (NTLM, Negotiate).
             ClientReuse::AfterUpload => {
                 head.keep_alive.is_some()
                     && (is_success(head.status) || request.authenticates_connection)

@@ -17,7 +17,7 @@ use crate::builtin::tcp::copy::CopyError;
 /// Maximum number of bytes of a request body that are kept, so that a retry can send them again.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;
 
-/// Part of a body.
+/// One piece of an HTTP/2 message body: a block of data, or the trailers.
 #[derive(Debug, Clone)]
 pub(in super::super) enum BodyPart {
     /// Data, which ends the body if `is_last`.

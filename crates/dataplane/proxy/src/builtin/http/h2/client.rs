@@ -225,8 +225,9 @@ impl H2Client<'_> {
         let _ = self.respond.send_informational(to_client_response(head));
     }
 
-    /// Relays the final response. Returns whether the connection to the endpoint can be reused: the
-    /// upload was complete before the response, and neither has failed.
+    /// Relays the final response to the client. Returns whether the connection to the endpoint can
+    /// be reused. That requires that the upload was complete before the response, and that neither
+    /// the upload nor the response failed.
     pub(in super::super) async fn send_response(
         &mut self,
         mut head: response::Parts,
@@ -254,8 +255,9 @@ impl H2Client<'_> {
         // A gRPC call is over once its response has ended, so its upload is not continued.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
-            // Remove Content-Length: once curl has a body of known length it reads no more frames,
-            // and would miss the window updates that its upload needs.
+            // Remove Content-Length from the response. Once curl has received a body of known
+            // length, it reads no more frames, and would miss the window updates that its upload
+            // needs.
             head.headers.remove(header::CONTENT_LENGTH);
         }
         let Ok(mut to) = self
@@ -291,10 +293,11 @@ impl H2Client<'_> {
         outcome.is_ok() && is_uploaded
     }
 
-    /// Sends the rest of the request after the end of the response.
+    /// Sends the rest of the request body after the response has ended.
     ///
     /// # Errors
-    /// When the upload is [lost](UploadEnd::Lost).
+    /// When the endpoint reported success but did not get the whole body: see
+    /// [`LateUploadOutcome::Lost`].
     async fn finish_upload(
         &mut self,
         upload: &mut Upload<'_>,
@@ -319,7 +322,8 @@ impl H2Client<'_> {
         let end = tokio::select! {
             biased;
             end = finishing => end,
-            // The upload does not notice a reset by the client while it waits for the endpoint.
+            // Watch for the client resetting the stream. The upload itself would not notice a reset
+            // while it waits for the endpoint.
             _ = poll_fn(|cx| to.poll_reset(cx)) => LateUploadOutcome::Abandoned,
         };
         match end {
@@ -347,8 +351,8 @@ impl H2Client<'_> {
         }
         let started = Instant::now();
         let is_full = shared.capacity.permits.available_permits() == 0;
-        // Mark the proxy as crowded so that idle clients are closed, as for a client that waits at
-        // a listener.
+        // Count this request as waiting for a permit, just like a client that waits at a listener.
+        // The proxy then closes idle client connections to free permits.
         let _waiting = is_full.then(|| CountGuard::new(&shared.permit_waiters));
         self.permit = tokio::select! {
             biased;

@@ -112,8 +112,8 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
             let endpoint = self.attempt.selected.destination();
             tracing::debug!(%endpoint, %error, "an HTTP/2 request broke");
             match error.reason().filter(|_| error.is_remote()) {
-                // The endpoint has not processed the request: it closes the connection, or is
-                // overloaded.
+                // In these two cases the endpoint has not processed the request, because it is
+                // closing the connection or is overloaded.
                 Some(_) if error.is_go_away() => AttemptError::Stale,
                 Some(Reason::REFUSED_STREAM) => AttemptError::Stale,
                 Some(reason)
@@ -136,9 +136,9 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     }
 }
 
-/// Probes the endpoint's host, and completes if it does not respond and the request can be retried
-/// on another endpoint. If the host does not respond, new requests go to other endpoints. Other
-/// requests in flight on the connection continue, since the outage may be short.
+/// Probes the endpoint's host. Completes only if the host does not respond and this request can be
+/// retried on another endpoint. An unresponsive host gets no new requests. The other requests in
+/// flight on the connection continue, since the outage may be short.
 async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
     let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
     // Any data since the request was sent shows that the host is alive.

@@ -35,13 +35,15 @@ use crate::{
     lock,
 };
 
-/// Time limit for an endpoint to show that it supports HTTP/2.
+/// Time limit for an endpoint to send its SETTINGS frame, which shows that it supports HTTP/2.
 const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an endpoint is assumed not to support HTTP/2. The shorter `HTTP1_ONLY_TTL_AFTER_SILENCE` applies
-/// if it closed without sending a frame header, since it may have been starting.
+/// Once an endpoint has failed the HTTP/2 handshake, the proxy uses only HTTP/1.1 with it for this
+/// long. The shorter `HTTP1_ONLY_TTL_AFTER_SILENCE` applies if the endpoint closed the connection
+/// without sending a frame header, since it may just have been starting.
 const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
 const HTTP1_ONLY_TTL_AFTER_SILENCE: Duration = Duration::from_secs(1);
-/// Type of the first frame of a server (RFC 9113, 6.5).
+/// Type code of the SETTINGS frame, which is the first frame that an HTTP/2 server sends (RFC 9113,
+/// 6.5).
 const SETTINGS_FRAME_TYPE: u8 = 4;
 
 /// Returns a connection for a request of `client`; `None` when the endpoint supports only HTTP/1.1.

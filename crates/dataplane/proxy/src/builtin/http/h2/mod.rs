@@ -51,8 +51,8 @@ const FULL_WINDOW_STREAMS_MAX: usize = 16;
 /// sum of the initial windows of [`STREAMS_MAX`] streams opened one after the other. The remainder
 /// is always free for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// Maximum memory overhead, in bytes, of the small DATA frames that are buffered on one connection
-/// before they are coalesced.
+/// Maximum memory overhead, in bytes, that one connection may spend on buffering small DATA frames
+/// until the proxy merges them.
 const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of reset streams per connection that the crate `h2` remembers, so that it can
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
@@ -65,16 +65,17 @@ const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
 struct StreamWindow(u32);
 
 impl StreamWindow {
-    /// Adapts the window to the number of streams. `announce` fails while the peer has not
-    /// confirmed the last change; the next call then tries again.
+    /// Adapts the window to the number of streams, and calls `announce` to send the new size to the
+    /// peer. `announce` fails until the peer has confirmed the previous change. The next call of
+    /// this function then tries again.
     fn adapt_to_stream_count(
         &mut self,
         streams: usize,
         announce: impl FnOnce(u32) -> Result<(), h2::Error>,
     ) {
         let wanted = stream_window(streams);
-        // Hysteresis: grow the window late, so that a stream count near a threshold does not change
-        // it with every request.
+        // Shrink the window at once, but grow it only when it can quadruple. Otherwise a stream
+        // count near a threshold would change the window with every request.
         let differs = wanted < self.0 || wanted / 4 >= self.0;
         if differs && announce(wanted).is_ok() {
             self.0 = wanted;
@@ -93,8 +94,8 @@ fn stream_window(streams: usize) -> u32 {
     (STREAM_WINDOW_BYTES / share).max(STREAM_WINDOW_BYTES_MIN)
 }
 
-/// Serves an HTTP/2 client until either side ends the connection. `early` holds the bytes that were
-/// already read from the client.
+/// Serves an HTTP/2 client until either side ends the connection. `already_read` holds the first
+/// bytes that the client sent.
 pub(super) async fn serve(
     client: TcpStream,
     already_read: Bytes,
@@ -184,8 +185,9 @@ pub(super) async fn serve(
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }
 
-/// Sends a PING to the client after an upload that has outlasted its response. curl 7 does not
-/// notice that its own last frame has closed the stream until it receives another frame.
+/// Sends a PING to the client after an upload that has continued past the end of its response.
+/// Without the PING, curl 7 would not notice that its own last frame has closed the stream, since
+/// it checks only when it receives a frame.
 fn ping_client(pings: &mut PingPong) {
     // Consume the reply to the previous ping: `h2` sends no new ping while one is outstanding.
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));

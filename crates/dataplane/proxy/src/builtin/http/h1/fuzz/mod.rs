@@ -39,7 +39,8 @@ use crate::builtin::{
 const SERVER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 /// Maximum number of messages that are read from one connection.
 const MESSAGES_MAX: usize = 8;
-/// Requests that the fuzz input is treated as a response to.
+/// When the fuzz input plays an endpoint's response, it is treated as the response to one of these
+/// requests.
 const SAMPLE_REQUESTS: [&str; 4] = [
     "GET / HTTP/1.1\r\nHost: w\r\n\r\n",
     "GET / HTTP/1.1\r\nHost: w\r\nTE: trailers\r\n\r\n",

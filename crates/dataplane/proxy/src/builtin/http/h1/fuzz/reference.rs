@@ -40,7 +40,7 @@ impl<'a> Head<'a> {
             if !matches!(line, b"\n" | b"\r\n") {
                 lines.push(line);
             } else if let Some((first_line, fields)) = lines.split_first() {
-                // An indented line continues the value before it.
+                // An indented line continues the value of the previous header field.
                 let fields = fields
                     .iter()
                     .filter(|line| !matches!(line, [b' ' | b'\t', ..]));
