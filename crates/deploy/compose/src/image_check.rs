@@ -48,7 +48,8 @@ pub async fn data_variables(
     variables
 }
 
-/// Fails if one of these services would no longer find its data. With `--force`, that is a warning.
+/// Fails if the new image of a service that `is_deployed` selects would look for its data at
+/// another path. With `--force`, this only prints a warning.
 pub async fn enforce_data_paths(
     docker: &DockerClient,
     plan: &Plan<'_>,
@@ -104,8 +105,9 @@ async fn check_data_path(
         let is_migrated =
             match records.find_map(|record| changed_data_path(service, record, old, &new)) {
                 None => continue,
-                // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is
-                // a parent of the old one.
+                // If the new data directory already has files, the user has probably migrated the
+                // data, as with `pg_upgrade`. That does not hold if the new directory is a parent
+                // of the old one.
                 Some(NewDataPath::Sibling(path)) => {
                     !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
                 }
@@ -142,7 +144,8 @@ async fn unverified_data_path_warning(
         plan.project.scan.contents_of(Some(&record.source)).files == FileState::Data
     })?;
     let mut variables = data_variables(docker, plan.project, name).await;
-    // Any other value may be an unrelated path, or a secret that begins with a slash.
+    // Keep only `PGDATA` and the variables that point into a data mount. Any other value may be an
+    // unrelated path, or a secret that begins with a slash.
     variables.retain(|(variable, path)| {
         variable == "PGDATA" || records.iter().any(|record| record.contains(path))
     });

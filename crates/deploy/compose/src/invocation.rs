@@ -46,12 +46,14 @@ impl Invocation {
         }
     }
 
-    /// Whether the command repeats the previous placement.
+    /// Whether the command names no services, and so reuses the services that the previous deploy
+    /// placed on this host.
     pub fn repeats_previous_placement(&self) -> bool {
         matches!(self.services, ServiceSelection::Previous)
     }
 
-    /// Returns the stage, if `sidecar up` is running the command.
+    /// Returns the deploy stage that `sidecar up` requested, or `None` for a command typed on this
+    /// host.
     pub fn stage(&self) -> Option<&Stage> {
         match &self.services {
             ServiceSelection::Stage(stage) => Some(stage),
@@ -111,8 +113,8 @@ impl Invocation {
         }
     }
 
-    /// Returns the services with the proxy mode `http`. `--http` adds to those of the previous run,
-    /// and an empty value clears them.
+    /// Returns the services that get the proxy mode `http`: those of the previous deploy, plus
+    /// those named with `--http`. An empty `--http` value drops those of the previous deploy.
     pub(super) fn http_services(
         &self,
         project: &Project,

@@ -113,8 +113,8 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             ));
         }
     }
-    // Skip this note if a similar project under another name was found. Its advice could then lead
-    // the user to start a second database.
+    // Skip this note if a similar project under another name was found. In that case, following the
+    // note's advice could start a second database.
     if !missing_dependencies.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
         let missing_dependencies = format_list(missing_dependencies);
         let unseen = if plan.cluster.is_guest {
@@ -433,8 +433,8 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     }
     let mut services = plan.project.services.values();
     let has_data = services.any(|service| service.is_stateful());
-    // When a service's data moves to this host, the report of that move already names the older
-    // agents.
+    // Leave out the note about older agents if a service's data moves to this host, because the
+    // report of that move already names them.
     if let Some(older) = &cluster.older_agents
         && has_data
         && new_homes(plan).is_empty()
@@ -519,8 +519,8 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     warnings
 }
 
-/// Explains the drawbacks of the label `SidecarDirect` when it first applies. It has none on a
-/// guest (a machine that uses the cluster without being a member).
+/// Explains the drawbacks of the label `SidecarDirect` in the first deploy in which a service has
+/// it. Returns `None` on a guest, where the label has no drawbacks.
 fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(
@@ -531,8 +531,8 @@ fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
     })
 }
 
-/// Whether a service is proxied as HTTP, so that `X-Forwarded-For` carries the client address that
-/// the ingress hides.
+/// Whether a service is proxied as HTTP. If so, the `X-Forwarded-For` header gives it the client's
+/// IP address, which the ingress container would otherwise hide.
 fn keeps_client_address(plan: &Plan<'_>, name: &str) -> bool {
     match plan.project.services[name].label("ProxyMode") {
         Some(mode) => ProxyMode::parse(mode) != Some(ProxyMode::Tcp),
@@ -571,9 +571,9 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-/// Warns about variables or an image that the service's current container has and its successor
-/// would lose. Plain Compose may have taken them from a shell, so for its containers every change
-/// counts. Also covers a service that moves to another host.
+/// Warns if a service's current container has variables or an image that its next container would
+/// lose, also when the service moves to another host. If plain Compose created the current
+/// container, the values may have come from a shell, so every change causes the warning.
 pub fn lost_settings_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
     let mut lost = Vec::new();

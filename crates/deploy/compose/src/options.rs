@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// The options of a deploy. Each field is the command-line flag of the same name. `sidecar up`
-/// passes them to every host.
+/// The options of a deploy. Each field holds the value of the command-line flag with the field's
+/// name. `sidecar up` passes these options to every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeployOptions {
     pub dry_run: bool,
@@ -24,8 +24,8 @@ pub struct DeployOptions {
     pub profiles: Vec<String>,
 }
 
-/// The steps that `sidecar up` asks of one host at a time. Every stage also updates the stand-ins.
-/// This type is part of the SSH protocol.
+/// One stage of a deploy: a batch of steps that `sidecar up` asks a host to run. Every stage also
+/// updates the host's stand-ins. This type is part of the SSH protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stage {
@@ -41,16 +41,17 @@ pub struct Stage {
     /// The services that this stage acts on. For the preflight checks, these are the services named
     /// on the command line.
     pub subjects: Vec<String>,
-    /// The IDs of containers that must restart with a dependency or because of `--recreate`. They
-    /// are passed in because a stage sees only part of the deploy.
+    /// The IDs of containers that must restart, either because a dependency restarts or because of
+    /// `--recreate`. The host cannot compute this list, because a stage sees only part of the
+    /// deploy.
     pub restarted: Vec<String>,
     /// The services for which the user was already told that the old container stops before the new
     /// one starts.
     pub announced_stops: Vec<String>,
     /// Whether the run includes every host in sidecar.yaml.
     pub covers_all_hosts: bool,
-    /// Whether the host should mention `--move-data` in its suggested fixes. A laptop with version
-    /// 0.7.0 rewords them itself.
+    /// Whether the host should mention `--move-data` in its suggested fixes. Version 0.7.0 of
+    /// `sidecar up` does not set this field, and rewords the fixes itself.
     pub has_move_flag: bool,
     /// Whether the host's agent has recorded the deploy's desired state. The host fills this in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -17,13 +17,14 @@ use serde::{Deserialize, Serialize};
 pub const WARNING_PREFIX: &str = "! ";
 pub const NOTE_PREFIX: &str = "· ";
 
-/// The action in a progress line for building an image. `PULL_ACTION` is the one for pulling an
-/// image.
+/// The action text in the progress line for an image build. `PULL_ACTION` is the text for an image
+/// pull.
 pub const BUILD_ACTION: &str = "build";
 pub const PULL_ACTION: &str = "pull";
-/// The action that checks a new container's error rate under traffic.
+/// The action text in the progress line for watching a new container's error rate under traffic.
 pub const WATCH_CALLS_ACTION: &str = "watch under calls";
-/// Prefix of the reason given when [`WATCH_CALLS_ACTION`] saw no traffic.
+/// The start of the message that a progress line shows if the error rate watch
+/// ([`WATCH_CALLS_ACTION`]) saw no traffic.
 pub const NO_REQUESTS_REASON: &str = "no requests seen";
 /// The word for stand-ins in a progress line, which gives their number instead of their names.
 pub const STAND_IN_NOUN: &str = "stand-in";

@@ -89,8 +89,9 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     })
 }
 
-/// Fails if another project in the cluster has the same name. Skipped once this host has joined the
-/// project, so that the Compose file can change.
+/// Fails if another project in the cluster has the same name, judging by its different services.
+/// Once this host has deployed the project, the check is skipped, so that the user can change the
+/// services in the Compose file.
 fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
@@ -176,7 +177,8 @@ fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
     ))
 }
 
-/// Fails for services that share something that cannot span hosts, if only some of them run here.
+/// Fails if services share a mount or namespace that cannot span hosts, but only some of those
+/// services run on this host.
 fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
     let away = project
@@ -199,8 +201,8 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let mut names = sides.map(format_list);
         names.sort();
         let [one, other] = names;
-        // A `thing` in backquotes is a Compose key such as `network_mode`, not a mount, so the hint
-        // about mounts does not apply.
+        // A `shared_resource` in backquotes is a Compose key such as `network_mode`, not a mount,
+        // so the hint about mounts does not apply.
         let alternative_fix = if shared_resource.starts_with('`') {
             String::new()
         } else {
@@ -253,7 +255,8 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
     }
 }
 
-/// Fails if Podman would reject a container's links, which `up` would only discover halfway.
+/// Fails if Podman would reject a container's links. Without this check, `docker compose up` would
+/// fail halfway through the deploy.
 pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
     let Some(name) = local.find(|name| !external_links(plan, name).is_empty()) else {
@@ -282,8 +285,8 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
         return None;
     }
     // A service that only makes outgoing calls works on rootless Docker. The Compose file may omit
-    // ports, so assume that a service is called unless its existing container exposes no port
-    // either.
+    // a service's ports, so a service counts as outgoing-only if both the Compose file and its
+    // existing container show no port.
     let may_be_called = |name: &str| {
         !project.ports(name).is_empty()
             || plan

@@ -124,8 +124,8 @@ impl ProjectSource {
         let name =
             flagged_name.or_else(|| Some(&*uploaded.project).filter(|name| !name.is_empty()));
         let mut environment = uploaded.environment.clone();
-        // For a user on the host, shell variables override the stored ones. The variables of the
-        // SSH session of `sidecar up` do not.
+        // If a user typed the command on this host, that shell's variables override the stored
+        // ones. Under `sidecar up`, the variables of the SSH session do not.
         if invocation.stage().is_none() {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
@@ -314,7 +314,8 @@ impl PlanInputs {
         Err(problem.into())
     }
 
-    /// Gives each service its role. Fails if that would lose or split data.
+    /// Builds the plan, which decides for each service whether it runs on this host or gets a
+    /// stand-in. Fails if the plan would lose a service's data or split it across hosts.
     pub fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
         let (mut plan, mut report) = self.plan_and_check(invocation)?;
         let (options, console) = (&invocation.options, self.console);
@@ -402,7 +403,8 @@ impl PlanInputs {
         Ok((plan, report))
     }
 
-    /// Decides which containers keep their settings, and writes the file under a temporary name.
+    /// Decides which containers keep their settings, and writes the override file under a temporary
+    /// name.
     pub async fn write_draft_override_file(
         &self,
         plan: &mut Plan<'_>,
@@ -467,8 +469,9 @@ impl PlanInputs {
         draft: DraftFile,
         agent: &impl Cluster,
     ) -> Result<Vec<HomeChange>, Error> {
-        // Record the new data homes before writing the override file. Once the file lists a
-        // service, a retry would count as a repeated deploy, and those never move a home.
+        // Record the services' new homes before writing the override file. Once the file lists a
+        // service, a retry after a failure would count as a repeated deploy, and a repeated deploy
+        // never changes a home.
         let mut moved = Vec::new();
         for (name, reason) in new_homes(plan) {
             let (service, host) = (plan.project.qualified_name(name), &self.cluster.hostname);
@@ -517,8 +520,9 @@ pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) ->
     Ok(())
 }
 
-/// Prints the failed checks that the user has not overridden before, and returns an error unless
-/// `--force` overrides them now. Records the overridden checks in the placement.
+/// Prints the failed checks that the user did not override in an earlier deploy. If there are any,
+/// returns an error, except when `--force` overrides them now. Records the overridden checks in the
+/// placement.
 fn enforce_checks(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,
@@ -527,8 +531,8 @@ fn enforce_checks(
 ) -> Result<(), Error> {
     let is_new = |check: &&FailedCheck| !plan.previous.has_overridden(&check.id);
     let new = Vec::from_iter(failed_checks.iter().filter(is_new));
-    // A data check can first fail here if the cluster has changed since the preflight checks of
-    // `sidecar up`.
+    // A data check that passed in the preflight checks of `sidecar up` can fail here, if the
+    // cluster has changed since then.
     let would_leave_data = !new.iter().all(|check| check.may_override(options));
     let is_forced = options.force && !would_leave_data;
     // `sidecar up` has already printed the checks that it overrides.

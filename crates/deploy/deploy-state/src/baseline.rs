@@ -17,13 +17,14 @@ use api_types::PreDeployBehaviour;
 /// Longest time that a container is assumed to need for starting up. An exit after a longer run is
 /// not a failed start.
 const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
-/// A container has outlasted an earlier run only once its uptime exceeds that run's duration by 25%
-/// plus this margin.
+/// A container counts as running longer than it did before its last exit only once its uptime
+/// exceeds the earlier duration by 25% plus this margin.
 const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
-/// Shortest run in which a service with a port is considered to have served its clients.
+/// The minimum time for which a container with a port must run before it exits to count as having
+/// served its clients.
 const USEFUL_UPTIME_MIN: Duration = Duration::from_secs(5);
-/// A run is unusually short only if the earlier run was this many times longer. The margin is wide
-/// because batch durations vary.
+/// A container's run counts as unusually short only if its run before the deploy was more than this
+/// many times as long. The factor is large because batch durations vary.
 const SHORT_UPTIME_WARNING_RATIO: u32 = 4;
 
 /// How a service ran on a host before a deploy.
@@ -39,7 +40,7 @@ pub struct Baseline {
     pub is_replaced: bool,
 }
 
-/// The meaning of an exit after which Docker restarts the container.
+/// The classification of a container exit that Docker follows with a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitVerdict {
     Expected,
@@ -49,8 +50,9 @@ pub enum ExitVerdict {
 }
 
 impl Baseline {
-    /// Classifies a container's exit against this baseline. The initial watch of a new container,
-    /// the later checks and `status` all use this rule.
+    /// Decides whether a container's exit is expected, suspicious or a crash, given how its service
+    /// ran before the deploy. The initial watch of a new container, the later checks and `sidecar
+    /// status` all use this rule.
     pub fn classify_exit(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
         if run.exit_code.is_none() && self.behaviour == PreDeployBehaviour::Recycling {
             return ExitVerdict::Expected;

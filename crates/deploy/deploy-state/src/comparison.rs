@@ -149,8 +149,9 @@ impl ServiceDeployRecord {
         self.passes_check && container.instance == Some(Status::Unhealthy)
     }
 
-    /// Whether a container is failing as the next deploy begins. Exits with code 0 count as
-    /// failures only if this deploy has not succeeded.
+    /// Whether a container is failing at the moment when the next deploy begins. Restarts after
+    /// exit code 0 count as failures only if the deploy that this record describes has not
+    /// succeeded.
     pub(super) fn is_failing(&self, container: &DeployedContainer) -> bool {
         if container.is_stopped() {
             return container.has_crashed();
@@ -160,7 +161,8 @@ impl ServiceDeployRecord {
             || (last_run.exit_code.is_some() && !last_run.did_work_and_succeeded());
         container.state == RunState::Unhealthy
             || (may_have_crashed && self.classify_restart(container) == ExitVerdict::Crash)
-            // A container that has just restarted may not listen yet.
+            // Ignore a failed agent check during a restart loop, because a container that has just
+            // restarted may not listen yet.
             || (self.fails_agent_check(container) && !is_in_restart_loop(container))
     }
 }

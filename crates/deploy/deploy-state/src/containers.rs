@@ -56,7 +56,8 @@ pub enum RunState {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestartInfo {
     pub count: u64,
-    /// The run before the restart. Its duration is an estimate if the events are lost.
+    /// The container's run before the restart. Its duration is an estimate if Docker no longer has
+    /// the start and exit events.
     pub last_run: LastRun,
 }
 
@@ -89,8 +90,8 @@ impl DeployedContainer {
     }
 }
 
-/// Lists the containers of these projects, running or not. `remembered` looks up a container's last
-/// run by ID, in case Docker no longer has the events.
+/// Lists the containers of these projects, running or not. `cached_last_run` looks up a container's
+/// last run by ID, in case Docker no longer has the events.
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
@@ -147,8 +148,9 @@ pub async fn list_deployed_containers(
     Ok(found)
 }
 
-/// Returns the projects that still have an unused network. `down` would have removed the network,
-/// whereas `docker rm` leaves it.
+/// Returns those `projects` that still have a Docker network without containers. Such a network
+/// shows that the containers were removed with `docker rm`, because `docker compose down` would
+/// have removed the network too.
 pub async fn projects_with_unused_network<'a>(
     client: &DockerClient,
     projects: &[&'a str],
@@ -193,7 +195,7 @@ async fn restart_info(
     cached_last_run: Option<LastRun>,
 ) -> Option<RestartInfo> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
-    // Prefer Docker's events, since the `remembered` run may be out of date.
+    // Prefer Docker's events, since `cached_last_run` may be out of date.
     let mut last_run = client.last_run(&container.id).await;
     if last_run.duration.is_none() {
         last_run = cached_last_run.unwrap_or(last_run);

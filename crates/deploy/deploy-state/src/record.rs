@@ -86,7 +86,8 @@ impl ServiceDeployRecord {
                 .all(|own| own.state == RunState::Stopped(Some(0)));
     }
 
-    /// Returns the baseline for the next deploy, which has the given `goal` and `revision`.
+    /// Returns the service's baseline for a deploy that is beginning: how the service ran until
+    /// now. `desired` and `revision` describe the new deploy.
     fn next_baseline(
         &self,
         desired: &DesiredServiceState,
@@ -94,7 +95,8 @@ impl ServiceDeployRecord {
         containers: &[&DeployedContainer],
     ) -> Baseline {
         let is_replaced = !desired.outdated.is_empty();
-        // Retrying a failed deploy must not make that failure the baseline.
+        // If this deploy retries a failed one, keep the old baseline. Otherwise the failure would
+        // count as the service's normal behaviour.
         if self.is_unproven && !is_replaced && !revision.differs_from(&self.revision) {
             return self.baseline.clone();
         }
@@ -271,8 +273,8 @@ impl DeployRecord {
         }
     }
 
-    /// Returns the revision of an image whose service has no desired state, as after a deploy by
-    /// version 0.6.0.
+    /// Returns the project revision that an image was deployed with. This is used for a service
+    /// without a recorded desired state, as after a deploy by version 0.6.0.
     pub fn revision_of_image(&self, image: &str) -> ProjectRevision {
         let commit = self
             .commit

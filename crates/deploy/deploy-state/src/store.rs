@@ -35,7 +35,8 @@ const DEPLOYS_FILE: StateFile = StateFile {
 };
 /// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
 const PROJECTS_MAX: usize = 128;
-/// Timeout for Docker requests while another member or a metrics scrape is waiting.
+/// Timeout for the Docker requests behind a status query. It is short because another member or a
+/// metrics scrape is waiting for the result.
 pub const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for Docker requests during a deploy, when the daemon may be busy.
 pub const DOCKER_TIMEOUT_DURING_DEPLOY: Duration = Duration::from_secs(10);
@@ -77,9 +78,9 @@ impl DeployStore {
         }
     }
 
-    /// Watches container exits, starting once this host has a deploy record, and records the
-    /// services that finish their work. This must be stored, because after a reboot Docker cannot
-    /// tell a finished service from one that was stopped.
+    /// Watches container exits, starting once this host has a deploy record, and records which
+    /// services have finished their work. That fact must be stored, because after a reboot Docker
+    /// cannot tell a finished service from one that was stopped.
     pub async fn follow_exits(&self) {
         let Some(client) = self.docker.clone() else {
             return;
@@ -231,7 +232,8 @@ impl DeployStore {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
         for record in own.iter().flat_map(|own| own.live_records()) {
-            // The health check of a standby fails by design, so ignore its status.
+            // Leave out the status of a standby instance, whose health check passes only while it
+            // is the primary.
             if let Some(container) = containers
                 .iter_mut()
                 .find(|container| container.id == record.id)

@@ -75,12 +75,12 @@ pub enum DeployEvent {
     Finished,
     /// The last check has passed, or the project has been taken down.
     Succeeded {
-        /// Whether the command reached every host of the project. If so, hosts that it did not
-        /// include no longer belong to the project.
+        /// Whether the command reached every host of the project. If so, any host that took no part
+        /// in the command no longer belongs to the project.
         covers_all_hosts: bool,
     },
-    /// A step failed. The desired state is kept, and the agent records whether the project has
-    /// containers by now.
+    /// A step of the deploy failed. The agent keeps the desired state, and records whether the
+    /// project has any containers at this point.
     Failed,
     /// The host no longer has a desired state for the project: it was taken down, or left to plain
     /// Compose.
@@ -116,7 +116,7 @@ pub struct DesiredServiceState {
     pub is_worker: bool,
     /// Whether the service may exit with code 0 and stay stopped.
     pub may_finish: bool,
-    /// Whether the deploy has a step for the service.
+    /// Whether the deploy has to do anything for the service on this host.
     pub has_work: bool,
     /// The IDs of the containers that the deploy replaces or removes.
     pub outdated: BTreeSet<String>,
@@ -151,8 +151,9 @@ pub struct ServiceStatus {
     pub containers: Vec<ContainerStatus>,
     /// How the service differs from its desired state; null if it runs as it should.
     pub difference: Option<Difference>,
-    /// A suspicious change that does not fail a deploy: a container exits with code 0 and is
-    /// restarted, which it did not do before.
+    /// A suspicious change in behaviour that does not fail a deploy, or null. It is set if a
+    /// container now exits with code 0 and is restarted, although the service did not do so before
+    /// the deploy.
     pub warning: Option<Difference>,
     /// The calls to the service's new containers in the last minute; null if they are not
     /// evaluated.
@@ -171,15 +172,16 @@ impl ServiceStatus {
             .any(|container| container.id == id && !container.is_outdated)
     }
 
-    /// Returns the difference from the desired state, unless a running deploy is about to resolve
-    /// it.
+    /// Returns how the service differs from its desired state. Returns `None` if it does not
+    /// differ, or if a running deploy has yet to reach the service, so that a difference is
+    /// expected.
     pub fn persistent_difference(&self) -> Option<&Difference> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
-    /// Returns [`Self::persistent_difference`] if the service has a difference, and its warning
-    /// otherwise.
+    /// Returns the problem to show for this service. If `difference` is set, this is
+    /// [`Self::persistent_difference`]. Otherwise it is `warning`.
     pub fn reported_difference(&self) -> Option<&Difference> {
         match self.difference {
             Some(_) => self.persistent_difference(),
@@ -195,8 +197,9 @@ pub struct ProjectHosts {
     pub project: String,
     /// The members that took part in this host's last deploy.
     pub of_last_deploy: Vec<String>,
-    /// The hosts of the last successful `up` or `down` that reached all hosts, plus those of all
-    /// later deploys. `None` until there has been such a command.
+    /// The hosts that belong to the project now. These are the hosts of the last successful `up` or
+    /// `down` that reached all hosts, plus the hosts of all later deploys. `None` until there has
+    /// been such a command.
     pub current: Option<BTreeSet<String>>,
 }
 

@@ -14,7 +14,8 @@ use crate::{
     },
 };
 
-/// Returns an error if the user's shell selects another project than the checkout does.
+/// Returns an error if `COMPOSE_PROJECT_NAME` in the user's shell differs from the project name
+/// that the checkout's files give.
 pub fn shell_project_name_error(checkout: &Checkout) -> Option<Problem> {
     let value = std::env::var(PROJECT_NAME_VARIABLE).ok()?;
     let project = &checkout.references.name;
@@ -83,9 +84,9 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
     )
 }
 
-/// Returns a warning if `docker compose` without `-p` acts on another project in a host's project
-/// directory. Our override file names the project, but Compose may not read it, and `.env` takes
-/// precedence.
+/// Returns a warning if, in a host's project directory, `docker compose` without `-p` would act on
+/// a different project. sidecar's override file sets the right project name, but Compose may not
+/// read that file, and a name in `.env` takes precedence over it.
 pub fn host_project_name_warning(
     root: &Path,
     manifest: &Manifest,

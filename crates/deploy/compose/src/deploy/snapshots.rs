@@ -24,7 +24,8 @@ use crate::{
 
 /// Name prefix of snapshot images.
 const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
-/// Repository of the tags that protect images from deletion. Each tag is a container ID.
+/// The image repository name for the tags that protect containers' images from deletion. Each tag
+/// is the ID of the container that uses the image.
 const PINNED_IMAGE_REPOSITORY: &str = "sidecar-in-use";
 
 /// A saved container: an image of its files, and its settings.
@@ -36,7 +37,8 @@ pub struct Snapshot {
     pub(crate) description: Value,
 }
 
-/// Lists the snapshots of a project. They exist only during a replacement, or after one was killed.
+/// Lists a project's container snapshots. Snapshots exist only while a deploy replaces containers,
+/// or after a deploy was killed at that point.
 pub(super) async fn list_snapshots(
     docker: &DockerClient,
     project: &str,
@@ -75,8 +77,8 @@ pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Erro
     Ok(())
 }
 
-/// Removes the tags that [`pin_images`] added for containers that no longer exist, in all
-/// projects, unless they have a snapshot.
+/// Removes the image tags that [`pin_images`] added for containers that no longer exist, in all
+/// projects. A tag is kept if its container still has a snapshot.
 pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
     let what = "cannot untag the images of removed containers";
     let pattern = format!("{SNAPSHOT_REPOSITORY}/*");
@@ -136,8 +138,8 @@ impl Snapshot {
         }
     }
 
-    /// Recreates the container from this snapshot, and returns its ID. `returned` maps the old IDs
-    /// of already restored containers to their new IDs, and gets an entry for this container.
+    /// Recreates the container from this snapshot, and returns its ID. `restored_ids` maps the old
+    /// IDs of already restored containers to their new IDs, and gets an entry for this container.
     pub(super) async fn create_container(
         &self,
         docker: &DockerClient,
@@ -158,8 +160,8 @@ impl Snapshot {
         Ok(short_id(&id).to_owned())
     }
 
-    /// Returns the container's mounts, naming anonymous data volumes by ID. Otherwise Docker would
-    /// create empty ones.
+    /// Returns the container's mounts for a create request. Anonymous data volumes are listed by
+    /// their IDs, because Docker would otherwise create new, empty volumes.
     fn mounts(&self) -> Vec<Value> {
         let mut mounts = self.description["HostConfig"]["Mounts"]
             .as_array()

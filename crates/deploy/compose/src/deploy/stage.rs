@@ -28,8 +28,8 @@ impl<'a> Release<'a> {
             StageKind::Remove => {
                 steps.retain(|step| matches!(step, Step::Replace(_) | Step::Remove { .. }));
             }
-            // Only check: a container that exited after the `Start` stage must not be started
-            // again.
+            // Only check health here. If a container exited after the `Start` stage, it must not be
+            // started again.
             StageKind::Check if is_subject(name) => *steps = vec![Step::Check(vec![name])],
             StageKind::Check => steps.clear(),
             StageKind::Start | StageKind::Release => {

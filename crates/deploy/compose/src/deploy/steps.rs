@@ -108,9 +108,10 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Whether a job has to run although no other service changes. A job with bind mounts does,
-    /// because the mounted files may have changed. The exception is a job with a checksum of those
-    /// files in a label.
+    /// Whether a job has to run even if no other service changes. It has to if no up-to-date
+    /// container of the job has succeeded since data last moved between hosts. It also has to if it
+    /// has bind mounts, because the mounted files may have changed. Bind mounts are ignored if a
+    /// label holds a checksum of their files.
     fn must_run_job(&self, job: &'a str, changes: &Changes) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
@@ -127,8 +128,8 @@ impl<'a> Release<'a> {
         mounts_files || !self.containers(job).any(has_succeeded)
     }
 
-    /// When any of the project's data last moved to another host. That data may have come from an
-    /// older backup.
+    /// Returns the last time at which any of the project's data moved to another host. Jobs that
+    /// ran before that time must run again, because the data may have come from an older backup.
     fn last_data_move_time(&self) -> Option<Timestamp> {
         let homes = self
             .plan
@@ -299,9 +300,9 @@ impl<'a> Release<'a> {
         services
     }
 
-    /// Returns the steps that remove orphans (services no longer in the Compose file): those that
-    /// run before all other steps, and those that run after them. An orphan stops first if a
-    /// renamed service may need its port or data.
+    /// Returns two lists of steps for orphans (services no longer in the Compose file). The first
+    /// list runs before all other steps, and stops the orphans whose port, name or data a renamed
+    /// service may need. The second list runs after all other steps, and removes the orphans.
     fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for orphan in self.orphans().filter(|_| changes.options.remove_orphans) {
@@ -326,7 +327,8 @@ impl<'a> Release<'a> {
         services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }
 
-    /// The services that run here and on no other host, and that the new placement leaves out.
+    /// Returns the services that would run nowhere after this deploy: they now run only on this
+    /// host, and the new placement leaves them out.
     pub fn abandoned_services(&self) -> Vec<&'a str> {
         let (plan, names) = (self.plan, self.plan.service_names());
         let is_abandoned = |name: &&'a str| {

@@ -51,7 +51,8 @@ impl Forwarder<'_> {
                 "CapAdd": ["NET_BIND_SERVICE"],
             },
         });
-        // A dot would make the name a domain in Docker's DNS.
+        // Replace the address's separators for use in the container name. Docker's DNS would treat
+        // a name with a dot as a domain.
         let address = self.address.to_string().replace(['.', ':'], "-");
         let id = docker
             .create_container(&format!("sidecar-forwarder-{address}"), settings)

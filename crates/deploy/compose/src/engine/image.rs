@@ -22,8 +22,8 @@ use crate::{
 /// keeps the image, and a binary with new behaviour needs a new name. Version 0.4.0 uses
 /// `sidecar-stand-in:1`, and 0.5.0 uses this name without the final number.
 pub const STAND_IN_IMAGE: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
-/// The image of forwarders. The stand-in image may contain an older binary without the forwarder
-/// command.
+/// The image of forwarder containers. It is separate from the stand-in image, which may contain an
+/// older binary without the forwarder command.
 pub(crate) const FORWARDER_IMAGE: &str = "sidecar-forwarder:1";
 /// Path of the sidecar binary in the stand-in and forwarder images.
 pub(crate) const BINARY_PATH: &str = "/sidecar";
@@ -34,10 +34,10 @@ pub async fn ensure_stand_in_image(docker: &DockerClient) -> Result<(), Error> {
     ensure_image(docker, STAND_IN_IMAGE).await
 }
 
-/// Creates an image with this name, unless it exists.
+/// Creates an image with this name from the running sidecar binary, unless the image exists.
 ///
-/// Docker syncs a tag to disk, but not the image's files. So the image is tagged only after the
-/// files are synced.
+/// Docker syncs a tag to disk, but not the image's files, so a power failure could leave a tagged
+/// but damaged image. The image therefore gets its name only after its files are synced.
 pub(crate) async fn ensure_image(docker: &DockerClient, name: &str) -> Result<(), Error> {
     if docker.image(name).await.is_ok() {
         return Ok(());

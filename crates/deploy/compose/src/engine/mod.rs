@@ -26,7 +26,7 @@ use crate::{
 const NOT_ONE_OFF_FILTER: Filter<'_> = Filter::Label(NOT_ONE_OFF_LABEL);
 const NOT_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff=False";
 
-/// Returns the client for all requests of one command.
+/// Creates the Docker client that a command uses for all its requests.
 pub fn docker_client() -> DockerClient {
     DockerClient::via_cli(COMMAND_TIMEOUT)
 }
@@ -87,7 +87,7 @@ pub async fn require_daemon_identity(
     docker: &DockerClient,
     identity: &[String],
 ) -> Result<(), Error> {
-    // If the daemon is unreachable, later requests report that.
+    // Ignore an error here: if the daemon is unreachable, a later request reports it.
     let own = docker
         .info()
         .await
@@ -138,7 +138,8 @@ pub async fn stand_in_directory_host_path(
         None => None,
     };
     // If Docker does not know the agent's container, the agent either runs directly on the host or
-    // shares its container with the daemon. Both then see the same path.
+    // in the same container as the Docker daemon. In both cases the agent and the daemon see the
+    // directory at the same path.
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };
@@ -194,7 +195,8 @@ pub fn listening_sockets(container: &LocalContainer) -> Option<Vec<SocketAddr>> 
     Some(process.sockets(&container.id)?.tcp)
 }
 
-/// The volumes that pass these filters, sorted by name so that each run has the same messages.
+/// Lists the Docker volumes that match `filters`. They are sorted by name, so that messages about
+/// them have a stable order.
 pub async fn list_volumes(
     docker: &DockerClient,
     filters: &[Filter<'_>],

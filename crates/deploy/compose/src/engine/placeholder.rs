@@ -10,7 +10,8 @@ use tokio::{
 
 use crate::{compose_cli::process::COMMAND_TIMEOUT, engine::image, stand_in::PLACEHOLDER_COMMAND};
 
-/// Maximum length of the line with the container's host name, which is its short ID.
+/// Maximum length of the line that a placeholder container prints when it starts. The line holds
+/// the container's hostname, which is its short ID.
 const HOSTNAME_LINE_BYTES_MAX: u64 = 128;
 
 #[derive(Debug)]

@@ -208,7 +208,8 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
     body
 }
 
-/// Lists this host's data for other hosts to see, with one entry per mount.
+/// Returns this host's inventory of service data, with one entry per mount. Other hosts read it to
+/// learn where a service's data is.
 pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
     let present = placement.records.iter().filter(|record| !record.is_former);
     let services = present.map(|record| {

@@ -211,11 +211,12 @@ async fn containers_of_similar_projects(docker: &DockerClient, project: &Project
         .collect()
 }
 
-/// Scans the source of a bind mount, and adds the result to `scan`.
+/// Scans the host directory or file behind a bind mount, and adds the result to `scan`.
 ///
-/// A service may be about to mount a different directory instead. If that directory lacks a file
-/// that a container wrote to `source`, it is recorded as empty, even if a checkout put other files
-/// in it. That entry is added first, so it takes precedence over the directory's own scan.
+/// A service may be about to mount a different directory instead of `source`. If the new directory
+/// lacks a file that a container wrote to `source`, the new directory is recorded as empty, even if
+/// a checkout put other files in it. This "empty" entry is added first, so it takes precedence over
+/// the later scan of the new directory.
 fn scan_bind_source(
     project: &Project,
     source: MountSource,
@@ -250,8 +251,8 @@ fn scan_bind_source(
     scan.contents.push((source, contents));
 }
 
-/// Scans the `wanted` volumes. With `seeks_spares`, also scans project volumes that are no longer
-/// in the Compose file.
+/// Scans the `wanted` volumes for data, and adds the results to `scan`. With `include_undeclared`,
+/// it also scans the project's volumes that are no longer in the Compose file.
 async fn scan_volumes(
     docker: &DockerClient,
     project: &str,
@@ -299,7 +300,8 @@ async fn scan_volumes(
     Ok(warnings)
 }
 
-/// Returns when a volume was filled, or its creation time if this user cannot read its files.
+/// Returns the time at which a volume got its files. Falls back to the volume's creation time if
+/// this user cannot read the files.
 async fn volume_populated_at(docker: &DockerClient, name: &str) -> Option<Timestamp> {
     let volume = docker.volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
@@ -345,8 +347,8 @@ pub(crate) async fn has_files_in(
     .await
 }
 
-/// Whether a volume has files that a new one would lack. Docker fills a new volume with what the
-/// image has at `target`.
+/// Whether a volume has files that a newly created volume would lack. A new volume is not always
+/// empty: Docker fills it with the files that `image` has at the mount path `target`.
 pub async fn has_files_beyond_image(
     docker: &DockerClient,
     volume: &str,

@@ -51,9 +51,9 @@ pub struct UploadRecord {
     /// directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) copy_states: BTreeMap<String, DataCopyState>,
-    /// Fingerprints of data copies, as recorded by version 0.7.0. They include copies that a
-    /// container had modified. Version 0.7.0 deletes every copy listed here, so new entries are
-    /// never added.
+    /// Fingerprints of data copies, as recorded by version 0.7.0. These copies include ones that a
+    /// container had modified. This version never adds an entry, because version 0.7.0 would delete
+    /// any copy listed here.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) fingerprints: BTreeMap<String, String>,
     /// Cached Compose output that the next deploy may reuse, keyed by a checksum of its inputs.
@@ -72,7 +72,8 @@ pub struct DataCopyState {
 }
 
 crate::tuple_struct! {
-    /// A volume or directory that a move has begun to fill.
+    /// A volume or directory on this host into which `--move-data` has begun to copy a service's
+    /// data.
     pub struct UnfinishedDataCopy {
         pub service: String,
         pub source: String,
@@ -91,8 +92,9 @@ pub(super) struct FileChange {
     pub(super) after: Option<FileContent>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
-    /// After the file is deleted, its empty parent directories are removed up to, but not
-    /// including, this one, which a container mounts. `None` keeps all directories.
+    /// The mounted directory that contains the file. When the file is deleted, its empty parent
+    /// directories are removed up to, but not including, this directory. If `None`, no directory is
+    /// removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) kept_directory: Option<String>,
 }
@@ -208,7 +210,8 @@ impl ProjectDirectory {
         file.metadata().ok()?.modified().ok()
     }
 
-    /// Writes the record, and deletes stored contents that it no longer refers to.
+    /// Saves the upload record to disk, and deletes the stored file contents that the record no
+    /// longer refers to.
     pub fn save(&self) -> io::Result<()> {
         self.state_directory()?.write_file(
             UPLOAD_RECORD_FILE.name,
@@ -337,7 +340,8 @@ impl ProjectDirectory {
         Ok(())
     }
 
-    /// Whether a file is unchanged since it was sent, or equals the one in the `next` manifest.
+    /// Whether the host's file at `path` has content from a checkout: either the content that was
+    /// uploaded earlier, or the content in the `next` manifest.
     pub(super) fn is_from_checkout(&self, path: &str, next: &Manifest) -> bool {
         let Ok(Some(found)) = content_of(&self.root.join(path)) else {
             return false;

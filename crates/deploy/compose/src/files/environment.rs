@@ -58,7 +58,7 @@ impl Environment {
         digests.collect()
     }
 
-    /// Gives the unset variables their stored values.
+    /// Gives each variable that has no value the value that it has in `stored`, if any.
     pub(super) fn fill_unset_from(&mut self, stored: &Self) {
         for (name, value) in self.0.iter_mut().filter(|(_, value)| value.is_none()) {
             *value = stored.0.get(name).cloned().flatten();

@@ -26,7 +26,7 @@ const REPOSITORY_VARIABLES: [&str; 5] = [
     "GIT_OBJECT_DIRECTORY",
     "GIT_WORK_TREE",
 ];
-/// The ID of the group `nogroup`.
+/// The group ID of `nogroup`, the conventional group without privileges.
 const NOGROUP_GID: u32 = 65_534;
 
 fn git_command(directory: &Path) -> Command {
@@ -83,8 +83,8 @@ fn run_git_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files
-/// have changes. Does blocking I/O.
+/// Returns the current commit of the checkout that contains `directory`, followed by `-dirty` if
+/// tracked files have changes. Does blocking I/O.
 pub fn current_commit(directory: &Path) -> Option<String> {
     // `directory` may be empty if it is the parent of a bare file name, so prefix it with `.`.
     let directory = &Path::new(".").join(directory);
@@ -153,8 +153,8 @@ pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The checked-out submodules and embedded repositories that the index lists, without those inside
-/// them.
+/// Lists the checked-out submodules and embedded repositories in Git's index. Repositories nested
+/// inside those are not listed.
 pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
     let repository = |line: &String| {
         let (head, name) = line.split_once('\t')?;
@@ -183,8 +183,8 @@ pub fn untracked_files_not_ignored_by(
     directory: &Path,
     ignore_file: &Path,
 ) -> io::Result<Vec<String>> {
-    // Patterns passed as arguments would be relative to the repository root, so name the ignore
-    // file instead.
+    // Pass the ignore file to Git by name. Patterns passed as arguments would be relative to the
+    // repository root instead of `directory`.
     let name = ignore_file.file_name().unwrap_or_default().display();
     list_untracked(
         directory,

@@ -37,8 +37,9 @@ pub struct PastDeploy {
     pub image_variables: BTreeMap<String, String>,
     /// The images of the stateful services.
     pub stateful_images: BTreeMap<String, String>,
-    /// Whether the deploy reused the value that an image variable got under another commit. The
-    /// recorded values then do not belong to this deploy's commit.
+    /// Whether the deploy reused the stored value of an `image:` variable that was set while
+    /// another commit was deployed. If so, the values in `image_variables` do not belong to this
+    /// deploy's commit.
     pub is_mismatched: bool,
 }
 
@@ -53,8 +54,9 @@ impl History {
         )
     }
 
-    /// Stores the `new` values of variables. A variable that is in `listed` is updated there, and
-    /// any other goes to `unlisted`.
+    /// Stores the variable values in `new`. `listed` holds the variables that the installed release
+    /// lists in `sidecar.yaml`. Those are updated in `listed`, and all others are stored in
+    /// `self.unlisted`.
     pub(super) fn store_variables(
         &mut self,
         listed: &mut Environment,
@@ -91,7 +93,8 @@ impl History {
         }
     }
 
-    /// Appends a deploy, replacing the last one if it is a repeat.
+    /// Appends a deploy to the history. If it repeats the most recent deploy, it replaces that
+    /// entry.
     pub fn add_deploy(&mut self, deploy: PastDeploy) {
         self.deploys.pop_if(|last| {
             PastDeploy {

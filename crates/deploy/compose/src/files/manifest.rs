@@ -60,13 +60,13 @@ crate::tuple_struct! {
 pub struct ManifestEntry {
     pub path: String,
     pub content: FileContent,
-    /// Whether Git tracks the file, or Compose or `include` names it. Any other file may be data
-    /// from the sender's own containers.
+    /// Whether Git tracks the file, or a Compose file or `include` in `sidecar.yaml` names it. Any
+    /// other file may be data that containers wrote on the uploading machine.
     pub is_declared: bool,
     /// Whether Compose itself reads the file.
     pub is_setting: bool,
-    /// The checkout that uploaded the file. Set only for an env file or secret that Git does not
-    /// track.
+    /// The `HOSTNAME:PATH` of the checkout that uploaded the file. Set only for an env file or
+    /// secret that Git does not track.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sender: Option<String>,
 }
@@ -165,7 +165,8 @@ impl Manifest {
             .filter(move |entry| Path::new(&entry.path).starts_with(path))
     }
 
-    /// Adds a mount for the real path of each mount that goes through a symlink.
+    /// For each mount whose path goes through one of the project's symlinks, adds a second mount
+    /// with the resolved path to `mounts`.
     pub fn add_resolved_mounts(&self, mounts: &mut Vec<ProjectMount>) {
         let behind = |mount: &ProjectMount| {
             Some(ProjectMount {

@@ -15,7 +15,8 @@ pub struct ProjectMount {
     pub is_writable: bool,
     /// Whether the path exists neither on the host nor in the release.
     pub is_missing: bool,
-    /// Whether the mount lacks `:ro`, so that an empty directory is a usable source.
+    /// Whether an empty directory is acceptable as the mount's source. This is true for any mount
+    /// without `:ro`.
     pub may_be_empty: bool,
     /// When a container on this host first mounted this path.
     pub in_use_since: Option<SystemTime>,

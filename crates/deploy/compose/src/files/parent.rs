@@ -27,7 +27,8 @@ pub struct ParentDirectory<'a> {
 }
 
 impl ParentDirectory<'_> {
-    /// Returns an error unless there is evidence that the directory belongs to the project.
+    /// Returns an error if nothing indicates that this directory belongs to the project, in which
+    /// case an upload must not write to it.
     pub fn ownership_error(&self, manifest: &Manifest) -> Option<Problem> {
         let record = self.root.join(STATE_DIRECTORY);
         let belongs = record.is_dir()

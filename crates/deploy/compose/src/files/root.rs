@@ -28,7 +28,8 @@ use super::{
 /// Temporary name of a file while it is being written.
 pub(super) const TEMPORARY_FILE_NAME: &str = ".sidecar-up-draft";
 
-/// Maximum size of a file that root reads for the login user.
+/// Maximum size of a file that is read through `sudo` because the SSH user has no permission to
+/// read it.
 const SUDO_READ_BYTES_MAX: u64 = 256 << 20;
 
 /// A directory to which file operations are confined.
@@ -98,8 +99,8 @@ impl ConfinedDirectory {
                     .is_ok_and(|mut entries| entries.next().is_some())
                 && !matches!(directory.try_exists(), Ok(false))
             {
-                // Ignore failure: it may be a symlink or mount point, or contain files that this
-                // user cannot see.
+                // Ignore a failure to remove the directory: it may be a symlink or a mount point,
+                // or contain files that this user cannot see.
                 let _ = perform_or_sudo(
                     &FileOperation::RemoveEmptyDirectory(directory),
                     &mut io::empty(),
@@ -201,7 +202,8 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
         draft.copy_from(source)?;
         draft.set_permissions(Permissions::from_mode(mode))?;
         copy_owner(owner, draft.path());
-        // Skip the fsync for new files: nothing can be lost, and a first upload has thousands.
+        // Call fsync only when replacing a file. A new file overwrites nothing that a crash could
+        // lose, and a first upload has thousands of new files.
         if replaces {
             draft.sync()?;
         }

@@ -17,7 +17,8 @@ use super::{
 #[derive(Debug)]
 pub(super) struct FileFacts<'a> {
     pub(super) path: &'a str,
-    /// The file's entry in this release. `old` is its entry in the last release that the host got.
+    /// The file's manifest entry in the release that is being uploaded. The next field, `old`, is
+    /// its entry in the previous upload to this host.
     pub(super) new: Option<&'a ManifestEntry>,
     pub(super) old: Option<&'a ManifestEntry>,
     pub(super) found: Option<&'a FileContent>,
@@ -40,7 +41,8 @@ pub(super) struct WritableMount<'a> {
     pub(super) is_used_here: bool,
     /// Whether the file exists on the host, and no container has written to it.
     pub(super) is_untouched: bool,
-    /// A file in the mount that is not part of the project, which marks it as a data directory.
+    /// The path of a file in the mount that is not part of the project, if there is one. Such a
+    /// file shows that the mount is a data directory.
     pub(super) data: Option<&'a str>,
 }
 
@@ -67,7 +69,8 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    /// Whether this conflict duplicates `other`, as for a second file in the same data directory.
+    /// Whether this conflict reports the same problem as `other`. For example, two files in one
+    /// data directory give duplicate conflicts.
     pub(super) fn duplicates(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.problem, &other.problem);
         own == theirs || (!own.subject.is_empty() && own.subject == theirs.subject)
@@ -87,8 +90,8 @@ impl From<Problem> for Conflict {
 const PROBLEM_CATEGORY: &str = "files";
 
 impl FileFacts<'_> {
-    /// Decides what to do with the file. If there is a conflict, the action applies only once that
-    /// is resolved.
+    /// Decides what the upload does with the file. If a conflict is returned too, the action may
+    /// only be carried out once the conflict is resolved.
     pub(super) fn decide_action(
         &self,
         is_in_git: &dyn Fn(&str) -> bool,
@@ -173,8 +176,8 @@ impl FileFacts<'_> {
         )
     }
 
-    /// Returns the content that the file should have. It keeps its permissions on the host, unless
-    /// the release changes them.
+    /// Returns the content and mode that the file should have after the upload. The file keeps the
+    /// permissions that it has on the host, except when the release changes them.
     fn wanted_content(&self) -> Option<FileContent> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);

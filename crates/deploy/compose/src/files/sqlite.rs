@@ -19,8 +19,9 @@ pub(super) enum DatabaseUse {
 }
 
 impl DatabaseUse {
-    /// Inspects the database that `path` is or belongs to. Journals from the checkout do not count
-    /// as use on this host.
+    /// Detects how the SQLite database at `path` is in use. `path` may also name one of the
+    /// database's journal files. Journals that came from the checkout do not count as use on this
+    /// host.
     pub(super) fn detect(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
         let suffixes = || JOURNAL_SUFFIXES.into_iter().chain([WAL_INDEX_SUFFIX]);
         let database = suffixes()

@@ -185,7 +185,8 @@ impl Upload {
             .into_iter()
             .filter(|entry| entry.content.mode != content::SYMLINK_MODE);
         let files = received.map(|entry| (entry, self.scratch.file_path(&entry.path)));
-        // Recreate every symlink in the view, since an unchanged link may lead to a changed file.
+        // Recreate every symlink in the preview, since an unchanged link may lead to a changed
+        // file.
         let links = self
             .entries()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
@@ -377,8 +378,8 @@ impl Upload {
             .then(|| problem.fix("log in as root, or allow `sudo sidecar` without a password"))
     }
 
-    /// Reports a conflict if a file behind a symlink that leaves the project differs between the
-    /// sender and the host.
+    /// Returns a conflict if a file's path goes through a symlink that points outside the project,
+    /// and the host's version of the file differs from the uploader's.
     fn external_link_conflict(
         &self,
         LinkedEntry { offered, real_path }: &LinkedEntry,
@@ -401,8 +402,8 @@ impl Upload {
         })
     }
 
-    /// Builds the [`FileChange`] for one file. It needs rollback support only if a running service
-    /// mounts the file.
+    /// Builds the [`FileChange`] for one file. The change is set up for a rollback only if a
+    /// running service mounts the file.
     fn build_file_change(
         &self,
         facts: &FileFacts<'_>,
@@ -443,8 +444,9 @@ impl Upload {
         }
     }
 
-    /// Whether a file must be written before its service is deployed: Compose reads it, or its
-    /// mount source is missing and would look like a data directory.
+    /// Whether a file must be written before the deploy reaches its service. This is the case if
+    /// Compose itself reads the file, or if the file's mount source does not exist yet and would be
+    /// mistaken for a data directory.
     fn is_needed_before_deploy(
         &self,
         facts: &FileFacts<'_>,
@@ -456,8 +458,8 @@ impl Upload {
                 .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
-    /// Whether a file predates the service's first use of the mount, so that a user wrote it rather
-    /// than a container.
+    /// Whether a file is older than the service's first use of the mount. Such a file was written
+    /// by a user rather than by a container.
     fn existed_before_first_mount(&self, path: &str, mount: &ProjectMount) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
@@ -565,7 +567,8 @@ impl Upload {
         );
     }
 
-    /// Whether [`Upload::install`] has anything to do.
+    /// Whether the upload has changes to files or to the manifest that [`Upload::install`] has not
+    /// yet written to the project directory.
     pub fn needs_install(&self) -> bool {
         !self.is_installed
             && (!self.changes.is_empty() || self.manifest != self.directory.record.manifest)
@@ -689,8 +692,9 @@ fn record_file_action(manifest: &mut Manifest, facts: &FileFacts<'_>, action: &F
     }
 }
 
-/// Reads the host's content of a file. A symlink made on the host whose target matches the release,
-/// such as a shared `.env`, counts as that file.
+/// Returns the [`FileContent`] of a file on the host. If the path is a symlink that was made on the
+/// host, such as one to a shared `.env`, and its target matches the release's file, the target's
+/// content is returned.
 fn read_host_content(
     file: &Path,
     new: Option<&ManifestEntry>,

@@ -41,7 +41,8 @@ use crate::{
     },
 };
 
-/// Number of entry point arguments before a stand-in's ports: binary, subcommand and service.
+/// Number of words in a stand-in's entry point before its list of ports. These words are the
+/// binary, the subcommand and the service name.
 const ENTRYPOINT_ARGS_BEFORE_PORTS: usize = 3;
 
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
@@ -178,7 +179,8 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
             settings.depends_on.insert(callee.to_owned(), copy);
         }
     }
-    // Make Compose first remove the container that has the same `container_name`.
+    // If another service has the same `container_name`, make Compose remove that service's
+    // container before it creates this one.
     for other in project.container_name_conflicts(name) {
         if !plan.runs_here(other)
             && (plan.is_active(other) || plan.superseding_service(other).is_some())
@@ -223,8 +225,8 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
         restart: Some("unless-stopped"),
         cap_drop: &["ALL"],
         sysctls: json!({ "net.ipv4.ip_unprivileged_port_start": "0" }),
-        // SELinux would block access to the proxy's socket, and the proxy does not trust remapped
-        // users.
+        // Turn off SELinux labelling, which would block access to the proxy's socket. Also turn off
+        // user namespace remapping, because the proxy does not trust remapped users.
         security_opt: &["label=disable"],
         userns_mode: Some("host"),
         volumes: json!([{
@@ -312,14 +314,15 @@ fn replacing_stand_in_entry(
         settings.profiles.clone_from(&service.profiles);
     }
     if placement.has_check {
-        // An older stand-in binary reports a failure only once, so that one failed check must mark
-        // the container as unhealthy.
+        // An older stand-in binary reports each failure only once. With such a binary, a single
+        // failed check must therefore mark the container as unhealthy.
         let retries = if has_older_image(plan, name) {
             1
         } else {
             HEALTHCHECK_RETRIES
         };
-        // A health check blocks until the state changes: see `stand_in::health`.
+        // The timeout is practically infinite, because each health check blocks until the service's
+        // state changes; see `stand_in::health`.
         settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH, HEALTHCHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
@@ -339,9 +342,10 @@ fn adjacent_stand_in_entry(
     let args = &mut settings.entrypoint;
     let retained = plan.retained_container(&plan.adjacent_stand_in_name(name));
     match retained.filter(|container| !container.entrypoint.is_empty()) {
-        // Keep the existing container's arguments, so that it is not recreated. They need no
-        // update. The stand-in opens more ports when the proxy asks. If a new service shares the
-        // hostname, its own stand-in lists this service in a `partner` argument.
+        // Keep the existing container's arguments, so that Compose does not recreate it. Outdated
+        // arguments do no harm: the stand-in opens more ports when the proxy asks for them, and if
+        // a new service shares the hostname, the new service's stand-in names this service in a
+        // `partner` argument.
         Some(kept) => {
             args.truncate(ENTRYPOINT_ARGS_BEFORE_PORTS);
             args.extend(
@@ -360,8 +364,8 @@ fn adjacent_stand_in_entry(
     settings
 }
 
-/// Settings for the stand-in that publishes a local service's ports. They depend only on those
-/// ports and the networks.
+/// Returns the override settings for an ingress: the stand-in that publishes a local service's
+/// ports. The settings depend only on the service's ports and networks.
 fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let service = &plan.project.services[name];
     set_image_and_grace_period(&mut settings, plan, &plan.ingress_name(name));

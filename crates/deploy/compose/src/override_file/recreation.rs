@@ -63,7 +63,8 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
         let mut issues = stale_settings_issues(plan, name);
         issues.sort_by_key(|(recreate, _)| *recreate);
         issues.dedup();
-        // Count disposable data too: a cache is also worth keeping.
+        // Data that is marked as disposable counts too, because even a cache should not be lost
+        // needlessly.
         let has_data = service_and_namespace_sharers(plan, name)
             .any(|name| plan.persistence(name) != Persistence::Stateless);
         match issues.first() {
@@ -88,9 +89,9 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     plan.infer_settings();
 }
 
-/// Adds the recreations that Compose before 2.29.3 causes: it recreates a service whenever it
-/// recreates one of its dependencies. In `with_file` (the project with the override file) the
-/// dependencies include stand-ins, which the user does not expect.
+/// Adds to the plan the recreations that Compose before 2.29.3 causes: those versions recreate a
+/// service whenever they recreate one of its dependencies. `overridden_project` is the project with
+/// the override file applied. Its dependencies include stand-ins, which the user does not expect.
 pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Project) {
     for name in plan.local.clone() {
         let is_cause = |other: &&str| {
@@ -121,8 +122,8 @@ pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) 
         && plan.hashes.get(&container.service) == Some(&container.hash)
 }
 
-/// Whether `up` recreates a service because it moves between hosts or has a [`StaleSettingsIssue`]. Neither
-/// would happen with plain Compose on one host.
+/// Whether `docker compose up` recreates a service for a reason that sidecar introduces: the
+/// service moves between hosts, or it has a [`StaleSettingsIssue`].
 pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
@@ -176,7 +177,8 @@ fn stale_settings_issues<'a>(
     issues
 }
 
-/// Returns the `SidecarDirect` service whose stand-in a link points to.
+/// Returns the service with the label `SidecarDirect`, if any, whose stand-in is the target of the
+/// link from `host` to `target`.
 fn linked_direct_service<'a>(
     plan: &Plan<'a>,
     host: &str,
@@ -202,8 +204,8 @@ fn needless_stand_in_issue(
     if service.depends_on.contains_key(callee) || service.mentions_host(host) {
         return Some((RecreateScope::All, issue));
     }
-    // For a caller with data, report this only in the run in which the callee gets the label. Such
-    // a caller is usually a database, which calls few services.
+    // If the caller has data, report this issue only in the deploy in which the callee gets the
+    // label `SidecarDirect`. Such a caller is usually a database, which calls few services.
     let should_report =
         plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
     should_report.then_some((RecreateScope::WithoutData, issue))
@@ -232,7 +234,7 @@ fn recreate_scope_for_wrong_link(
     match &resolution.target {
         Some(right) if right == target => None,
         Some(_) if resolution.services.iter().eq([&target]) => None,
-        // The link reaches only some of the services with this name.
+        // Several services share this hostname, but the link reaches only one of them.
         _ if resolution.services.len() > 1 && resolution.services.contains(target) => {
             Some(RecreateScope::WithoutData)
         }

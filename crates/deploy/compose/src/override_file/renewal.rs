@@ -11,13 +11,14 @@ use crate::{
     project::{ComposeService, LocalContainer},
 };
 
-/// Extra grace period for a stand-in to exit after its last caller.
+/// Time added to a stand-in's grace period, so that it can still exit cleanly after its last caller
+/// has stopped.
 const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
 const STABLE_RESTART_UPTIME: Duration = Duration::from_secs(10);
 
-/// Marks outdated stand-ins for recreation: all of them if `is_asked`, otherwise only failed ones,
-/// such as those with a damaged image.
+/// Marks outdated stand-ins for recreation. If `is_requested` is true, it marks all of them.
+/// Otherwise it marks only those that have failed, for example because their image is damaged.
 pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
     for stand_in in outdated_stand_ins(plan) {
         if is_requested || has_failed(plan, stand_in) {
@@ -39,7 +40,8 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     plan.containers.iter().filter(is_outdated).collect()
 }
 
-/// Returns a stand-in's image. A retained container keeps its image, even from an older version.
+/// Returns the image name for a stand-in. If the plan keeps the stand-in's existing container, this
+/// is that container's image, even if it is from an older sidecar version.
 pub(crate) fn stand_in_image<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
         .retained_container(name)
@@ -68,8 +70,8 @@ pub(crate) fn stand_in_grace_period(plan: &Plan<'_>, name: &str) -> Option<Durat
     }
 }
 
-/// Whether a stand-in has failed or is in a restart loop, during which it is briefly up with no
-/// exit code.
+/// Whether a stand-in container has exited with an error or is in a restart loop. A container in a
+/// restart loop may be up at this moment, with no exit code.
 fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     if !container.is_up() {
         return container.exit_code != 0;
@@ -79,8 +81,9 @@ fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         && times.is_some_and(|(now, start)| now.since(start) < STABLE_RESTART_UPTIME)
 }
 
-/// The grace period for new stand-ins. It covers all services, since any may move to this host.
-/// Docker stores whole seconds.
+/// Returns the `stop_grace_period` for new stand-ins: the longest grace period of any service in
+/// the project, plus a margin. Remote services count too, since any of them may move to this host.
+/// The value is rounded down to whole seconds, as Docker stores it.
 fn new_grace_period(plan: &Plan<'_>) -> Duration {
     let periods = plan
         .project

@@ -12,11 +12,11 @@ use crate::{
     project::{ComposeService, LocalContainer, Project, ServiceMount},
 };
 
-/// Marks the profile services that run although the user did not name them. They need a cluster
-/// name like any other service.
+/// Marks the services in Compose profiles that run although the user did not name them. They need a
+/// cluster-wide name like any other service.
 ///
-/// `active` are the services that Compose starts. Returns those that remain
-/// [tools](Placement::kept_tools).
+/// `active` are the services that Compose starts. Returns the services that keep being treated as
+/// one-off tools; see [`Placement::kept_tools`].
 pub fn mark_active_profile_services(
     project: &mut Project,
     active: &BTreeSet<String>,
@@ -57,9 +57,9 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
     })
 }
 
-/// Whether plain Compose started a container here against the last placement, while another host
-/// runs the service and has its data. A stand-in replaces such a container without needing
-/// `--force`.
+/// Whether plain Compose started this container although the last placement does not put its
+/// service on this host, and another host runs the service and has its data. A stand-in may replace
+/// such a container without `--force`.
 pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
@@ -99,8 +99,8 @@ pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> P
     })
 }
 
-/// Whether Compose reads the override file. `seen` is the project as the user's `up` sees it, and
-/// `meant` the project with the override file.
+/// Whether the user's own `docker compose up` reads the override file. `as_loaded` is the project
+/// as that command sees it, and `intended` is the project with the override file applied.
 pub fn is_override_read(as_loaded: &Project, intended: &Project) -> bool {
     fn role_labels(service: &ComposeService) -> [Option<&str>; 2] {
         [
@@ -116,7 +116,7 @@ pub fn is_override_read(as_loaded: &Project, intended: &Project) -> bool {
 
 /// Returns the stateful services that plain `docker compose up` would start although they should
 /// not run here: the cluster would not know them, or they would run alongside another host's
-/// instance. `seen` is the project as that command sees it.
+/// instance. `as_loaded` is the project as that command sees it.
 pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);

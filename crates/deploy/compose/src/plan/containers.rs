@@ -59,8 +59,9 @@ impl<'a> Plan<'a> {
                     .saved_containers
                     .iter()
                     .any(|saved| saved.id == container.id);
-                // Resume a running container only if `sidecar down` recorded it. Otherwise the user
-                // may have changed its policy with `docker update`.
+                // Restore the restart policy of a running container only if `sidecar down` recorded
+                // that container. For any other running container, the user may have changed the
+                // policy with `docker update`.
                 let is_resumed = if container.is_running {
                     was_taken_down
                 } else {

@@ -103,9 +103,10 @@ fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-/// Warns about services that form their own cluster, such as database replicas. Their members may
-/// tell each other the source addresses of connections, which stand-ins change. Locally built
-/// images are the user's own code, and are skipped.
+/// Warns about services that form their own cluster, such as database replicas. The members of such
+/// a cluster may identify each other by the source address of a connection, and a stand-in changes
+/// that address. Services with locally built images are skipped, because they run the user's own
+/// code.
 fn clustering_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();

@@ -7,8 +7,8 @@ use super::Plan;
 use crate::project::{MountSource, mount::Persistence, servers::RemovedService};
 
 impl<'a> Plan<'a> {
-    /// Returns a service's recorded home (the host that holds its data), unless the service has no
-    /// data any more.
+    /// Returns a service's recorded home (the host that holds its data). Returns `None` if none is
+    /// recorded, or if the service is no longer stateful.
     pub fn data_home(&self, name: &str) -> Option<&'a Home> {
         let home = self.home_record(name)?;
         let service = &self.project.services[name];
@@ -17,8 +17,8 @@ impl<'a> Plan<'a> {
                 && !instance.is_gone()
                 && instance.project.as_ref().is_some_and(|part| !part.data)
         };
-        // The image may declare a volume that the Compose file does not show. Assume so, unless the
-        // instance on the service's home reports that it has no data.
+        // The image may declare a volume that the Compose file does not show. Assume that it does,
+        // except when the instance on the service's home reports that it has no data.
         let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
         (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
@@ -59,8 +59,8 @@ impl<'a> Plan<'a> {
         copies.filter(is_older).collect()
     }
 
-    /// The other host that has the data of a service: its home, or else the host on which it was
-    /// last seen with data.
+    /// Returns the remote host that has a service's data, if any. This is the service's recorded
+    /// home or, without such a record, the host on which the service was last seen with data.
     pub fn data_host(&self, name: &str) -> Option<&str> {
         if let Some(home) = self.data_home(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);

@@ -83,7 +83,8 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
         .collect()
 }
 
-/// Returns the aliases that the links to a service point to, in one network.
+/// Returns the network aliases in `network` that other containers' links use to reach the service
+/// `name`.
 pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
     let mut aliases = vec![target_alias(name)];
     if has_by_name_aliases(plan, name) {
@@ -117,8 +118,8 @@ pub(crate) fn link_target_stand_in(plan: &Plan<'_>, name: &str) -> Option<String
     }
 }
 
-/// Whether a service's stand-in has the `NAME.by-name` aliases. A 0.4.0 container is not recreated
-/// just to add them.
+/// Whether a service's stand-in has the network aliases of the form `NAME.by-name`. A stand-in from
+/// version 0.4.0 lacks them, and is not recreated just to add them.
 fn has_by_name_aliases(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.adjacent_stand_ins.contains(name) {
         true => plan.retained_container(&plan.adjacent_stand_in_name(name)),

@@ -81,7 +81,7 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
-    /// The containers that `sidecar down` removed, or that were removed later. Only the fields that
+    /// The containers that `sidecar down` recorded and that no longer exist. Only the fields that
     /// `sidecar down` saved are filled in.
     removed_containers: Vec<LocalContainer>,
     /// The mount sources that held data on this host before the plan.
@@ -110,7 +110,7 @@ pub struct Plan<'a> {
     pub placement: Placement,
     /// The previous placement; empty on the first run.
     pub previous: Placement,
-    /// The stage, if `sidecar up` is running the command.
+    /// The deploy stage that `sidecar up` requested; `None` for a command typed on this host.
     pub stage: Option<Stage>,
     /// The services for which a move left an unfinished copy of data on this host.
     pub(crate) unfinished_copies: Vec<&'a str>,
@@ -121,7 +121,8 @@ pub struct Plan<'a> {
 pub enum StaleSettingsIssue {
     /// This hostname resolves to the wrong service, or not at all.
     WrongLink(String),
-    /// This callee gets a new IP address, and any other service may take its old one.
+    /// This called service gets a new IP address. The container may have cached the old address,
+    /// which any other service may now take.
     NewAddress(String),
     /// The container calls this service directly instead of through its stand-in.
     NoLink(String),
@@ -255,7 +256,8 @@ impl<'a> Plan<'a> {
         self.local.contains(name) || self.tools.contains(name)
     }
 
-    /// The services that need stand-ins on this host for their calls.
+    /// Returns the services whose outgoing calls need stand-ins on this host: local services,
+    /// one-off tools, and services that are about to move here.
     fn callers(&self) -> impl Iterator<Item = &'a str> {
         self.local.union(&self.tools).chain(&self.arriving).copied()
     }
@@ -399,8 +401,9 @@ impl<'a> Plan<'a> {
         let is_dependency = self
             .callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
-        // A host that runs no service gets stand-ins for all services. The exception is a host
-        // whose first service is about to move here: it only keeps the stand-ins that it has.
+        // A host that runs none of the project's services gets stand-ins for all of them. The
+        // exception is a host whose first service is about to move to it: that host only keeps the
+        // stand-ins that it already has.
         let serves_all = self.local.is_empty()
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =
@@ -410,8 +413,8 @@ impl<'a> Plan<'a> {
             return None;
         }
         let is_running = self.runs_elsewhere(name);
-        // `up --wait` waits for every health check. So the stand-in for a service that may never
-        // run gets a health check only if something needs it.
+        // `up --wait` waits for every health check. So if a service may never run, its stand-in
+        // gets a health check only when another service needs it.
         let new = || StandInPlacement {
             has_check: is_running,
             ..StandInPlacement::default()
@@ -476,8 +479,9 @@ fn include_required_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BT
     all
 }
 
-/// Returns the service names announced to the cluster. The previous list is kept while all its
-/// services exist, so adding a service changes no label.
+/// Returns the list of the project's service names that its containers announce to the cluster in a
+/// label. The previous list is kept as long as all its services exist, so that adding a service
+/// changes no container's label.
 fn announced_services(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()

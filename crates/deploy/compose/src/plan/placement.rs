@@ -17,8 +17,8 @@ use crate::{
 /// still be able to read this format.
 const PLACEMENT_COMMENT_PREFIX: &str = "# sidecar-compose-1: ";
 
-/// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
-/// container whose settings change.
+/// The decisions of one deploy on this host, above all which services run here. The next deploy
+/// keeps as many of them as it can, since Compose recreates each container whose settings change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -55,10 +55,12 @@ pub struct Placement {
     /// The stateful services that the user chose to run here as a second copy, although another
     /// host runs them too.
     pub copies: BTreeSet<String>,
-    /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
+    /// The Compose profiles that the user has given with `--profile`. `None` if version 0.4.0 wrote
+    /// the placement.
     pub profiles: Option<BTreeSet<String>>,
-    /// Services in active profiles that version 0.4.0 ran on this host although the user had not
-    /// selected them. They keep that treatment until the user selects them explicitly.
+    /// The services in active profiles that version 0.4.0 set up as one-off tools on this host,
+    /// because the user had not selected them. They remain tools until the user selects them
+    /// explicitly.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
     /// Services that the user has given the proxy mode `http`.
@@ -67,8 +69,9 @@ pub struct Placement {
     /// Whether the user passes the override file explicitly to each Compose command, judging by the
     /// most recent containers.
     pub is_passed: bool,
-    /// Whether the current containers got the override file through `COMPOSE_FILE` or `sidecar
-    /// deploy`. If so, they do not show whether the user's next Compose command will pass it.
+    /// Whether the current containers were created with the override file because `COMPOSE_FILE`
+    /// listed it or `sidecar deploy` passed it. Such containers do not show whether the user's next
+    /// Compose command will pass the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Services that the user selected, but that the Compose file no longer has, as after a
@@ -78,13 +81,15 @@ pub struct Placement {
     /// The volumes and directories in which services on this host store data, or did so before.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
     pub(crate) records: Vec<MountRecord>,
-    /// The containers that `sidecar down` has stopped or removed, until their services run again.
+    /// The saved facts about the containers that `sidecar down` has stopped or removed. An entry is
+    /// kept until its service runs again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub saved_containers: Vec<SavedContainer>,
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<CheckId>,
-    /// The overridden checks as sentences, the only form that version 0.4.0 reads and writes.
+    /// The failed checks that the user has overridden, each identified by a sentence. Version 0.4.0
+    /// reads and writes only this form.
     #[serde(rename = "insisted")]
     pub(crate) overridden_sentences: BTreeSet<String>,
 }
@@ -127,8 +132,8 @@ impl Placement {
         sys::json::decode(placement).ok()
     }
 
-    /// The placement after `sidecar down --volumes`. Only the services that still have data on this
-    /// host stay placed on it.
+    /// Returns the placement to store after `sidecar down --volumes`. It keeps only the services
+    /// that still have data on this host.
     pub fn after_teardown(
         mut self,
         remaining: &[Volume],

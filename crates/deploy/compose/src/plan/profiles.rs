@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use crate::{plan::Plan, rules::order::reachable_from};
 
 impl<'a> Plan<'a> {
-    /// Whether a service counts as part of the running project. A service in a Compose profile may
-    /// not, since the profile may never be enabled.
+    /// Whether a service counts as part of the running project. A service in a Compose profile does
+    /// not always count, since the user may never enable that profile.
     pub fn is_active(&self, name: &str) -> bool {
         self.is_in_use(name) || (self.was_active(name) && self.superseding_service(name).is_none())
     }
@@ -32,7 +32,8 @@ impl<'a> Plan<'a> {
         others.find(|other| !project.host_names(other).is_disjoint(&names) && self.is_in_use(other))
     }
 
-    /// Sorts the one-off commands into local tools and those that need another host.
+    /// Decides for each one-off command service, such as a backup, whether it can run on this host
+    /// (`tools`) or has to run on another service's host (`remote_tools`).
     pub(crate) fn classify_one_off_services(&mut self) {
         let commands = self.one_off_command_services();
         self.tools.clone_from(&commands);
@@ -52,7 +53,8 @@ impl<'a> Plan<'a> {
     pub fn suggested_host_text(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
-        // Jobs are not in the catalog, so look for the services that depend on them.
+        // Jobs are not in the catalog, so find a job's host through the services that depend on the
+        // job.
         let waiting = project
             .services
             .iter()
@@ -75,8 +77,8 @@ impl<'a> Plan<'a> {
         service.is_enabled() || self.starts_regardless_of_profile(name) || self.runs_elsewhere(name)
     }
 
-    /// Whether a service was active before. It then stays active, because Compose replaces only the
-    /// containers of active services.
+    /// Whether a service counted as part of the running project before this deploy. Such a service
+    /// keeps that status, because Compose replaces only the containers of active services.
     fn was_active(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
         // A running container with link aliases does not count, because it may be a one-off tool.

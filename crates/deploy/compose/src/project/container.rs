@@ -29,14 +29,15 @@ use crate::project::{
     targets,
 };
 
-/// Maximum time between a container's creation and its first start by Compose. A later start time
-/// reveals a manual restart or a reboot, which Docker's restart count omits.
+/// The longest time that Compose takes from creating a container to starting it. If a container's
+/// start time is later than that, it was restarted manually or by a reboot, which Docker's restart
+/// count does not show.
 const CREATE_TO_START_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
 pub struct LocalContainer {
-    /// The short container ID, which is also its instance ID.
+    /// The short container ID. The agent also uses it as the ID of the service instance.
     pub id: String,
     pub name: String,
     pub service: String,
@@ -58,7 +59,7 @@ pub struct LocalContainer {
     pub health: HealthState,
     /// Output of the last `healthcheck` run.
     pub health_output: String,
-    /// The `healthcheck` interval, set only until the check has run once.
+    /// The `healthcheck` interval if Docker has not yet run the first check; `None` afterwards.
     pub(crate) first_check_after: Option<Duration>,
     /// The value of the container's `HealthCheck` label.
     pub check_label: Option<String>,
@@ -218,7 +219,8 @@ impl LocalContainer {
         !self.has_labels && !self.is_stand_in
     }
 
-    /// Whether the container's process exists now, so it is not between restarts.
+    /// Whether the container's process exists at this moment. Unlike `is_running`, this is false
+    /// while the container waits for a restart.
     pub fn is_up(&self) -> bool {
         self.is_running && self.status != ContainerState::Restarting
     }

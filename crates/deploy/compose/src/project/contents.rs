@@ -17,7 +17,8 @@ use crate::{
     project::storage::{FileState, MountContents, MountSource},
 };
 
-/// Maximum number of entries that are read. A larger volume counts as filled.
+/// Maximum number of files and directories that one scan reads. A volume with more entries is
+/// assumed to hold data.
 const SCANNED_ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
@@ -48,9 +49,12 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
     Ok(true)
 }
 
-/// Scans a host path that containers have mounted from `since` onwards. Also returns the relative
-/// path of one file that a container wrote. A file counts as such if it is newer than `since`, or
-/// has a different owner than the parent directory of `root`.
+/// Scans the host path `root` for data. `since` is the time at which a container first mounted the
+/// path.
+///
+/// Also returns the relative path of one file that a container wrote, if there is one. A file
+/// counts as written by a container if it is newer than `since`, or if its owner differs from that
+/// of the parent directory of `root`.
 pub(crate) fn scan_host_path(
     root: &Path,
     since: Option<Timestamp>,
@@ -102,8 +106,8 @@ pub fn has_log_directory_name(path: &Path) -> bool {
     matches!(name.rsplit(['-', '_', '.']).next(), Some("log" | "logs"))
 }
 
-/// Whether all files in a directory are text or rotated logs. Kafka and databases keep binary data
-/// in directories named `logs`.
+/// Whether all files in a directory are text files or rotated logs. The directory's name is not
+/// enough, because Kafka and some databases keep binary data in directories named `logs`.
 pub(crate) fn has_only_logs(root: &Path) -> bool {
     let is_log = |path: &Path| {
         let extension = path.extension().unwrap_or_default();
@@ -120,7 +124,8 @@ pub(crate) fn has_only_logs(root: &Path) -> bool {
             let has_hole = start.iter().all(|byte| *byte == 0);
             return !start.contains(&0) || (has_hole && ends_with_newline(file));
         }
-        // Judge an unreadable file by its name, since only the container's user may have access.
+        // If the file is unreadable, judge it by its name. This is common, since often only the
+        // container's user may read it.
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().contains(".log"))
     };

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use super::{ComposeService, MountRole, ServiceMount, contents::has_log_directory_name};
 
-/// The files that describe the host itself.
+/// Files that describe or configure the host itself, such as its CA certificates. They are matched
+/// against the end of a mount's source path.
 const HOST_IDENTITY_FILES: [&str; 11] = [
     "certs/ca-certificates.crt",
     "group",
@@ -25,7 +26,8 @@ const HOST_IDENTITY_FILES: [&str; 11] = [
 const STANDARD_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
-/// Trees that belong to the operating system or to Docker.
+/// Directories that belong to the operating system or to Docker, together with everything below
+/// them.
 const SYSTEM_DIRECTORY_TREES: [&str; 8] = [
     "/boot",
     "/usr/bin",

@@ -198,7 +198,8 @@ impl Project {
         hosts.any(|host| self.services[caller].mentions_host(host))
     }
 
-    /// A service's DNS names in the networks that `is_meant` selects.
+    /// Returns a service's DNS names, including its aliases in the networks that `is_selected`
+    /// accepts.
     pub(crate) fn dns_names_in<'a>(
         &'a self,
         name: &'a str,
@@ -217,8 +218,8 @@ impl Project {
         names
     }
 
-    /// Returns the other services that have the same `container_name` as this one. Such services
-    /// are in profiles that are never enabled together.
+    /// Returns the other services that have the same `container_name` as the service `name`.
+    /// Compose projects do this for services in profiles that are never enabled together.
     pub(crate) fn container_name_conflicts<'a>(
         &'a self,
         name: &'a str,
@@ -263,8 +264,9 @@ impl Project {
             .collect()
     }
 
-    /// Whether a service looks like a worker without its own health check. Such a service would
-    /// fail a check of the ports that its image exposes.
+    /// Whether a service looks like a background worker and has no health check of its own. The
+    /// agent's default check, which probes the ports that the image exposes, would fail for such a
+    /// service.
     pub fn is_worker(&self, name: &str) -> bool {
         self.runs_other_command_in_shared_image(name) && !self.services[name].has_health_check()
     }
@@ -315,7 +317,8 @@ impl Project {
         self.namespace_sharing_keys(user, owner).next().is_some()
     }
 
-    /// The Compose keys, such as `network_mode`, through which `user` joins `owner`.
+    /// Returns the Compose keys, such as `network_mode`, through which the service `user` joins the
+    /// namespaces or volumes of the service `owner`.
     fn namespace_sharing_keys<'a>(
         &'a self,
         user: &str,
@@ -456,8 +459,8 @@ impl Project {
             .collect()
     }
 
-    /// The external networks in which a service has a static address. Only Docker knows their
-    /// subnets.
+    /// Returns the external networks in which a service has a static IP address. Their subnets are
+    /// not in the Compose file, so the caller has to ask Docker for them.
     pub(crate) fn external_networks_with_static_addresses(&self) -> Vec<String> {
         self.networks
             .iter()
@@ -516,7 +519,7 @@ impl ComposeService {
         self.healthcheck.test.is_some() || self.label("HealthCheck").is_some()
     }
 
-    /// Whether Docker restarts the service even after a successful exit, so that it is not a
+    /// Whether Docker restarts the service even after a successful exit. Such a service cannot be a
     /// one-off command.
     pub(crate) fn always_restarts(&self) -> bool {
         ["always", "unless-stopped"].contains(&&*self.restart)

@@ -13,7 +13,8 @@ use crate::project::{
     storage::{MountRecord, MountSource},
 };
 
-/// What a mount is for. Every decision about data or sent files starts from this.
+/// The purpose of a mount. All decisions about a mount's data or uploaded files are based on its
+/// role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MountRole {
     /// The mount is part of the host, such as Docker's socket, or is a tmpfs or scratch space.
@@ -28,8 +29,8 @@ pub enum MountRole {
 }
 
 impl MountRole {
-    /// Classifies a writable bind mount by its files, since few users mark configuration and
-    /// sockets as read-only.
+    /// Classifies a writable bind mount by looking at its files. Being writable does not show that
+    /// a mount holds data, since few users mark configuration and sockets as read-only.
     pub(crate) fn from_bind_source(path: &Path) -> Self {
         if is_system_path(path) {
             Self::System
@@ -110,8 +111,8 @@ impl ServiceMount {
         Path::new(&self.target) == Path::new(path)
     }
 
-    /// Whether `source` could be the source of this same mount under another project name or
-    /// directory, judging by its name.
+    /// Whether the name of `source` suggests that this mount would have used it under another
+    /// project name or in another project directory.
     pub(crate) fn has_similar_source_name(&self, source: &MountSource) -> bool {
         match source {
             MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),

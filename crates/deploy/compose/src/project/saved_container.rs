@@ -1,6 +1,6 @@
 //! The facts that `sidecar down` saves about a container, so that the data checks of the next
-//! deploy can treat it as merely stopped. They are stored with the placement, so keys are only
-//! added.
+//! deploy can treat the container as merely stopped. The facts are stored with the placement, which
+//! other versions read too, so JSON keys may be added but never changed or removed.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,8 @@ pub struct SavedContainer {
 }
 
 impl SavedContainer {
-    /// Describes a stopped container, and scans its bind mounts.
+    /// Takes the facts to save from a stopped container. It also scans the container's bind mounts,
+    /// to record which of them are empty.
     pub fn from_container(mut container: LocalContainer) -> Self {
         // Save only variables that point into a data mount. Any other value may be a secret that
         // happens to begin with a slash.

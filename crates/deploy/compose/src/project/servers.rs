@@ -20,12 +20,13 @@ pub(crate) struct RemovedService<'a> {
     /// The container path at which the service stored its data.
     pub(crate) path: &'a str,
     pub(crate) image: Option<&'a str>,
-    /// Whether the service is still placed or has a container, as during a rename.
+    /// Whether the removed service is still in a host's placement or still has a container. Both
+    /// are typical while a service is being renamed.
     pub(crate) is_recent: bool,
 }
 
 impl ComposeService {
-    /// Whether this service looks like a removed one under another name.
+    /// Whether this service looks like the service `removed` under a new name.
     pub(crate) fn may_be_rename_of(&self, removed: &RemovedService<'_>) -> bool {
         let images = removed.image.zip(self.image.as_deref());
         let has_other_program =
@@ -52,7 +53,8 @@ impl ComposeService {
     }
 }
 
-/// Returns the last part of an image name, without the tag. All Redis variants give `redis`.
+/// Returns the last path component of an image name, without the tag. Returns `redis` for all
+/// Redis-compatible servers.
 fn application_name(image: &str) -> &str {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split([':', '@']).next().unwrap_or(last);

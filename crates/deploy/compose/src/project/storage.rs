@@ -22,8 +22,8 @@ pub enum MountSource {
     Path(PathBuf),
 }
 
-/// Records that a service uses a mount source. It is read from a container, and kept in the
-/// placement so that it survives a `down`.
+/// A record that a service uses a mount source for data. The record is derived from a container,
+/// and stored in the placement so that it survives the container's removal by `down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountRecord {
     pub service: String,

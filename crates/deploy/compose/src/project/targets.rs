@@ -22,7 +22,8 @@ pub(crate) fn target_alias(target: &str) -> String {
     target.to_owned() + &alias_suffix(PROJECT_NAME_PLACEHOLDER)
 }
 
-/// The alias suffix. It includes the project name, because projects may share a network.
+/// Returns the suffix of the network aliases that sidecar generates for stand-ins. It includes the
+/// project name, because projects may share a network.
 fn alias_suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }

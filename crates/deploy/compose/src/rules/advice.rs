@@ -43,7 +43,7 @@ impl FixWording {
         }
     }
 
-    /// How to run a service on a host.
+    /// Returns advice on how to make `host` run `service`.
     pub fn how_to_add_service(self, service: &str, host: &str) -> String {
         self.for_deploy_or_up(
             format!("add {service} to the arguments of this command on {host}"),
@@ -51,7 +51,7 @@ impl FixWording {
         )
     }
 
-    /// How to stop running a service on the host that reports the problem.
+    /// Returns advice on how to stop running `service` on `host`.
     pub fn how_to_remove_service(self, service: &str, host: &str) -> String {
         self.for_deploy_or_up(
             format!("leave {service} out of the arguments of this command"),
@@ -59,7 +59,7 @@ impl FixWording {
         )
     }
 
-    /// How to pass a flag that applies to the whole project.
+    /// Returns advice on how to pass a flag that applies to the whole project.
     pub fn how_to_pass_project_flag(self, flag: &str) -> String {
         match self {
             Self::Deploy | Self::Up | Self::Move => format!("add {flag}"),
@@ -67,7 +67,8 @@ impl FixWording {
         }
     }
 
-    /// How to fetch data from a host that is not part of this run.
+    /// Returns advice on how to move a service's data from a host that takes no part in this
+    /// deploy.
     pub fn how_to_move_data(self, service: &str, from: &str, to: &str) -> String {
         self.for_deploy_or_up(
             format!(
@@ -82,7 +83,7 @@ impl FixWording {
         )
     }
 
-    /// How to mark the data of a service as disposable.
+    /// Returns advice on how to mark a service's data as disposable.
     pub fn how_to_mark_disposable(self, service: &str) -> String {
         self.for_deploy_or_up(
             format!("give {service} the label SidecarData=false"),
@@ -98,7 +99,7 @@ impl FixWording {
         )
     }
 
-    /// How to resolve a conflict with another project of the same name.
+    /// Returns advice on how to resolve a conflict with another project of the same name.
     pub fn how_to_rename_project(self) -> String {
         let rename =
             self.for_deploy_or_up("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");

@@ -11,8 +11,8 @@ use crate::options::DeployOptions;
 /// overridden check.
 const LEGACY_SENTENCE_NAMES_MAX: usize = 8;
 
-/// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which
-/// version 0.6.0 ignores.
+/// A failed preflight check: a reason to refuse a plan, or to warn about it. It is serialised as a
+/// [`Problem`] with one additional key for `id`, which version 0.6.0 ignores.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FailedCheck {
     #[serde(default)]
@@ -110,14 +110,14 @@ impl FailedCheck {
         self.problem.severity == Severity::Warning
     }
 
-    /// Whether `--force` can override this check. With `--move-data` it never overrides a data
-    /// check, which would leave data behind.
+    /// Whether `--force` can override this check. Together with `--move-data`, `--force` never
+    /// overrides a data check, because that would leave behind data that the user asked to move.
     pub fn may_override(&self, options: &DeployOptions) -> bool {
         !(options.move_data && self.is_about_data())
     }
 
-    /// Returns the problem to print. An overridden check becomes a warning. Its suggested fix is
-    /// removed, because the fix would make it read like an error.
+    /// Converts the check into the problem to print. If `--force` overrides the check, the problem
+    /// becomes a warning and loses its suggested fix, which would make it read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.may_override(options) {
             true => self.problem.into_warning().fix("").with_command(""),
@@ -139,8 +139,8 @@ impl CheckId {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
-    /// The sentence that identifies the check in version 0.4.0, or `None` if that version lacks the
-    /// check. Never reword these.
+    /// Returns the sentence by which version 0.4.0 identifies this check in its list of overridden
+    /// checks, or `None` if that version lacks the check. Never reword these sentences.
     pub fn legacy_override_text(&self) -> Option<String> {
         let list = |names: &[String]| format_list_up_to(names, LEGACY_SENTENCE_NAMES_MAX);
         let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_SENTENCE_NAMES_MAX);

@@ -35,11 +35,12 @@ pub struct HostDataFacts<'a> {
     pub data: DataState,
     /// The cluster member that, according to this host, holds the service's data.
     pub home: Option<&'a str>,
-    /// Whether the service is placed on this host before the run. `is_target` is the same for after
-    /// the run.
+    /// Whether the service is placed on this host before the deploy. The next field, `is_target`,
+    /// says whether it is placed on this host after the deploy.
     pub is_placed: bool,
     pub is_target: bool,
-    /// What would go wrong on this host if no data is copied.
+    /// The failed checks that describe what would go wrong on this host if the service's data were
+    /// not copied.
     pub risks: Vec<FailedCheck>,
 }
 
@@ -49,8 +50,8 @@ pub enum DataCopyMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
-    /// `sidecar up` has already approved the move. The host that runs a stage sees only one step of
-    /// it, and so does not check it again.
+    /// `sidecar up` has already approved the move. A host that runs a stage sees only one step of
+    /// the move, and so does not check the move again.
     Planned,
 }
 
@@ -60,7 +61,8 @@ pub struct DataDecision {
     /// The indices of the hosts that hold the service's data before and after the run. This is also
     /// set for a forced move, which copies nothing but must still leave only one home.
     pub change_of_home: Option<(usize, usize)>,
-    /// A conflict between hosts. The facts of a single host never produce one.
+    /// A conflict between the hosts' data and the new placement, if there is one. It is always
+    /// `None` if the decision is based on a single host's facts.
     pub conflict: Option<PlacementConflict>,
 }
 
@@ -111,8 +113,9 @@ pub fn decide_data_placement(
             conflict: (copying == DataCopyMode::No)
                 .then_some(PlacementConflict::OtherHost { from, to }),
         },
-        // Several copies are fine if the target has one and no host reports an error. That is the
-        // case once the user has abandoned the other copies with `--force`.
+        // Copies on several hosts are acceptable if the target host has one of them and no host
+        // reports an error. No host does so once the user has abandoned the other copies with
+        // `--force`.
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }
@@ -151,8 +154,8 @@ pub fn image_data_path_error(
     FailedCheck::data_at_risk(service, problem)
 }
 
-/// Fails if the host that holds the service's data is not part of this run. The target host cannot
-/// detect that itself if it has not joined the cluster yet.
+/// Fails if the host that holds the service's data takes no part in this deploy. The host that
+/// would start the service cannot detect this itself if it has not joined the cluster yet.
 fn check_data_host_is_included(
     name: &str,
     hosts: &[HostDataFacts<'_>],

@@ -27,7 +27,7 @@ pub struct PendingWork<'a> {
     pub companions: &'a [&'a str],
 }
 
-/// How much a call that is not declared in `depends_on` affects the order.
+/// How the deploy order treats a call between services that `depends_on` does not declare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UndeclaredCallOrdering {
     /// Undeclared calls only break ties. `sidecar deploy` uses this mode.
@@ -46,7 +46,7 @@ pub struct DependencyGraph<'a> {
     requires: Edges<'a>,
     /// Edges from a caller to the services that its settings mention.
     mentions: Edges<'a>,
-    /// The transitive closure of `requires` and `names` together.
+    /// The transitive closure of the edges in `requires` and `mentions` together.
     uses: Edges<'a>,
     calls: UndeclaredCallOrdering,
 }
@@ -74,7 +74,7 @@ fn has_one_way_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
 
 impl<'a> DependencyGraph<'a> {
     /// Builds the graph. `depends_on(a, b)` says whether service `a` lists `b` in `depends_on`, and
-    /// `names(a, b)` whether the settings of `a` mention `b`.
+    /// `mentions(a, b)` says whether the settings of `a` mention `b`.
     pub fn new(
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
@@ -126,8 +126,8 @@ impl<'a> DependencyGraph<'a> {
         }
     }
 
-    /// Returns the services to deploy before all unrelated work: those that `is_goal` selects, such
-    /// as jobs, and everything that they need.
+    /// Returns the services to deploy before all unrelated work: those that `is_priority` selects,
+    /// such as jobs, and everything that they need.
     pub fn priority_services(
         &self,
         pending: &[PendingWork<'_>],
@@ -153,8 +153,8 @@ impl<'a> DependencyGraph<'a> {
         urgent
     }
 
-    /// Returns the indices in `open` of the work to do next; at least one, unless `open` is empty.
-    /// Ties go to the lowest `preference`.
+    /// Returns the indices in `pending` of the work to do next. The result is empty only if
+    /// `pending` is. Among otherwise equal work, that with the lowest `preference` is chosen.
     pub fn next_work<P: Ord>(
         &self,
         pending: &[PendingWork<'_>],

@@ -61,7 +61,8 @@ pub enum VolumeAction<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeepReason<'a> {
     External,
-    /// A file has an external volume whose name is unknown.
+    /// The volume may be external: a Compose file declares an external volume whose name is
+    /// unknown, or a file could not be parsed.
     MaybeExternal,
     Undeclared,
     UsedBy(&'a str),
@@ -78,8 +79,9 @@ pub fn decide_volume<'a>(
     let is_declared = files.iter().any(|file| file.owns(project, name));
     let is_related = match volume.owner {
         Some(owner) => owner == project,
-        // The volume has no project label, as when it was copied by hand. Require the project's
-        // prefix, because a volume with a fixed name may belong to any project.
+        // The volume has no project label, for example because it was copied by hand. Treat it as
+        // the project's own only if its name has the project's prefix, because a volume with a
+        // fixed name may belong to any project.
         None => {
             volume.is_own_anonymous || (is_declared && name.starts_with(&format!("{project}_")))
         }
@@ -113,8 +115,8 @@ impl VolumeDeclarations {
             .iter()
             .filter(|(_, declared)| declared.is_external)
         {
-            // If a volume was changed to `external`, also keep the volume that Compose created for
-            // the same key before, as Compose does.
+            // If a volume's declaration was changed to `external`, also keep the volume that
+            // Compose created earlier for that declaration. Compose keeps it too.
             if declared.has_name(project, key, volume.name)
                 || volume.name == format!("{project}_{key}")
             {

@@ -19,7 +19,8 @@ use sys::text::format_list;
 /// Interval at which a deploy polls the services' statuses while it waits for them to become
 /// stable.
 pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a service gets to recover. This is also the window in which failed calls are counted.
+/// How long a deploy waits for a failing service to recover. Failed calls are counted over a window
+/// of the same length.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for more calls if some have failed, but too few to decide.
 pub const INCONCLUSIVE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,8 +131,8 @@ impl<'a> Verification<'a> {
         }
     }
 
-    /// Returns `None` if the deploy may continue, a reason to keep waiting, or an error if a
-    /// service has failed.
+    /// Evaluates one poll of the services' statuses. Returns `None` if the deploy may continue,
+    /// `Some` with a reason if it must keep waiting, and an error if a service has failed.
     pub fn evaluate<'s>(
         &mut self,
         statuses: &'s [ServiceStatus],
@@ -150,9 +151,9 @@ impl<'a> Verification<'a> {
                     .iter()
                     .filter(|other| other.service == status.service);
                 let calls = sum_calls(same.filter_map(|other| other.calls));
-                // The failed calls of a service from an earlier step may be due to a dependency
-                // that a later step has since replaced. So blame the service only once those calls
-                // have left the counting window.
+                // A service that was deployed in an earlier step may have failed calls because of a
+                // dependency that a later step has since replaced. So fail the service only after
+                // waiting long enough for those older calls to drop out of the count.
                 let is_own_fault =
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
@@ -221,8 +222,8 @@ impl<'a> FailedContainer<'a> {
     }
 }
 
-/// Returns a warning, with the container, for each deployed service that has started exiting with
-/// code 0.
+/// Returns a warning for each deployed service that now exits with code 0 and restarts, although it
+/// did not before. Each warning is paired with the affected container.
 pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses
         .iter()
@@ -239,9 +240,10 @@ pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedConta
         .collect()
 }
 
-/// Adds the other failed services to an error, since one of them may be its cause: a server may
-/// wait for a migration that no `depends_on` names. Also says which services were failing before.
-/// Returns the containers whose logs have not been shown.
+/// Adds the other failed services to `error`, since one of them may have caused it. For example, a
+/// server may wait for a migration that no `depends_on` names. Also notes in `error` which services
+/// were already failing before the deploy. Returns the containers whose logs have not been shown
+/// yet.
 pub fn add_other_failures<'a>(
     error: &mut Error,
     statuses: &'a [ServiceStatus],

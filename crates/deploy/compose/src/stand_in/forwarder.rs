@@ -16,8 +16,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Idle time before the forwarder exits. Docker's DNS lets a client cache an address for ten
-/// minutes.
+/// How long the forwarder waits without any connection before it exits. The time is just above the
+/// ten minutes for which Docker's DNS lets a client cache an address.
 const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`, as when file descriptors have run out.
@@ -92,7 +92,8 @@ impl Forwarder {
         }
     }
 
-    /// Tries all targets, beginning with the one at position `first`.
+    /// Forwards a client's connection to the first target that accepts it. The targets are tried in
+    /// turn, beginning at index `first`.
     async fn forward(&self, mut client: TcpStream, port: u16, first: usize) -> io::Result<()> {
         let (earlier, later) = self.targets.split_at(first);
         for target in later.iter().chain(earlier) {

@@ -20,22 +20,25 @@ use std::{
 use sys::task::sleep_until_some;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
-/// Name of the abstract Unix socket for checks, in the container's network namespace.
+/// Name of the abstract Unix socket through which health check processes reach the stand-in. It
+/// exists only in the container's network namespace.
 const CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
 pub(crate) const HEALTHCHECK_RETRIES: u32 = 3;
-/// Delay before an unchanged health state is first reported again. `STATE_REPEAT_INTERVAL` applies
-/// to later repeats.
+/// How long the stand-in waits before it answers a health check again although its state has not
+/// changed. This delay applies to the first such repeat, and `STATE_REPEAT_INTERVAL` to later ones.
 const FIRST_STATE_REPEAT_DELAY: Duration = Duration::from_secs(20);
 const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
-/// A check that arrives this long after the last reply is late. Docker gives up starting a check
-/// after 30 s.
+/// A health check counts as late if it arrives this long after the last reply. The value is below
+/// the 30 s after which Docker gives up starting a check.
 const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
-/// Maximum number of waiting checks. Beyond it, the oldest one is dropped and fails.
+/// Maximum number of health checks that wait for a reply. If another one arrives, the oldest is
+/// dropped and fails.
 const PENDING_HEALTH_CHECKS_MAX: usize = 16;
 
-/// Waits for the result of one check.
+/// Runs the stand-in's Docker health check: connects to the stand-in process, and waits for it to
+/// say whether the service is routable.
 pub(super) fn run_health_check() -> io::Result<()> {
     let mut is_routed = [0];
     UnixStream::connect_addr(&SocketAddr::from_abstract_name(CHECK_SOCKET_NAME)?)?
@@ -90,8 +93,9 @@ async fn serve_checks_on(
 struct ReplySchedule {
     /// Whether the service is routable; `None` until it first becomes routable.
     is_routed: Option<bool>,
-    /// The number of replies sent since the state last changed or a check arrived late or
-    /// overlapped another, and the time of the latest reply.
+    /// The number of replies sent for the current state, and the time of the latest reply. The
+    /// count is reset when the state changes, and when a check arrives late or overlaps another
+    /// check.
     replies: Option<(u32, Instant)>,
 }
 
@@ -103,8 +107,9 @@ impl ReplySchedule {
         }
     }
 
-    /// Records the arrival of a health check. Resets the reply count if the check is late or others
-    /// are still `unanswered`, since Docker may then have missed a result.
+    /// Records the arrival of a health check. Resets the reply count if the check is late, or if
+    /// earlier checks are still `unanswered`. In both cases Docker may have missed an earlier
+    /// reply.
     fn record_check(&mut self, unanswered: usize, now: Instant) {
         self.replies
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);

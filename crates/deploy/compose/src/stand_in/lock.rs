@@ -13,8 +13,8 @@ use tokio::{
 use super::{PROXY_DIRECTORY, print_to_stderr};
 
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long agents may be unreachable, as during a restart. Waiting for another host's job has no
-/// timeout.
+/// How long the lock container keeps retrying while agents are unreachable, as during an agent
+/// restart. This timeout does not apply to waiting for another host's job, which has no limit.
 const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the agent's reply to a lock request. The agent has to query several hosts first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);

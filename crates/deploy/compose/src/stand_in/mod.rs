@@ -35,7 +35,8 @@ use tokio::{
 pub(crate) use self::health::HEALTHCHECK_RETRIES;
 use self::sockets::Sockets;
 
-/// The subcommand of a stand-in. `HEALTHCHECK_COMMAND` is that of its health check.
+/// The `sidecar` subcommand that a stand-in container runs. Its Docker health check runs
+/// `HEALTHCHECK_COMMAND`.
 pub(crate) const STAND_IN_COMMAND: &str = "stand-in";
 pub(crate) const HEALTHCHECK_COMMAND: &str = "stand-in-check";
 /// The subcommand that runs in place of a cluster job on a guest machine, which must skip such
@@ -50,7 +51,8 @@ pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
 /// The path, relative to the working directory, at which the container mounts the directory with
 /// the proxy's socket.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
-/// Backoff range for connecting to the proxy.
+/// The first delay between attempts to connect to the proxy. The delay grows up to
+/// `RECONNECT_DELAY_MAX`.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(500);
 /// How long clients are kept waiting while there is no proxy, before they are refused. The proxy
@@ -59,8 +61,9 @@ const PROXY_OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close client connections before the container's network is torn down.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for
-/// any other command line.
+/// Runs the helper process that `args` selects: a stand-in, its health check, a lock container, a
+/// placeholder or a forwarder. Returns its exit code, or `None` if `args` is any other command
+/// line.
 pub fn run(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let args = Vec::from_iter(args.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match args.as_slice() {
@@ -73,7 +76,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
             block_on(lock::wait_for_lock(job, dependencies))
         }
-        // `docker compose run` may add arguments.
+        // Ignore further arguments, which `docker compose run` may add.
         [command, job, ..] if command == SKIPPED_JOB_COMMAND => {
             print_to_stderr(&format!(
                 "sidecar: {job} did not run, because jobs are skipped under `sidecar connect`; to \
@@ -107,8 +110,8 @@ fn block_on(future: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     runtime.enable_all().build()?.block_on(future)
 }
 
-/// Whether `docker compose run` started this container. It attaches stdin, which `up` leaves at
-/// `/dev/null`.
+/// Whether `docker compose run` started this container. That command attaches stdin, whereas
+/// `docker compose up` leaves stdin at `/dev/null`.
 fn is_one_off() -> bool {
     let device = |path| std::fs::metadata(path).ok().map(|file| file.rdev());
     let devices = device("/proc/self/fd/0").zip(device("/dev/null"));
@@ -201,8 +204,8 @@ impl StandIn<'_> {
                     }
                 });
             }
-            // Remove the socket filters: the next proxy may be version 0.4.0, which does not know
-            // about them.
+            // Remove the socket filters that the last proxy attached. The next proxy may be version
+            // 0.4.0, which would not know that it has to remove them.
             self.sockets.remove_connect_filters();
             if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
                 // Exit, so that Docker restarts the container and mounts the new directory.
@@ -224,7 +227,7 @@ impl StandIn<'_> {
         self.is_routed_tx.send_replace(false);
     }
 
-    /// Serves one proxy until it hangs up.
+    /// Connects to the proxy, and handles its messages until it closes the connection.
     async fn serve_proxy_connection(&mut self, backoff: &mut Backoff) -> io::Result<()> {
         let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
         let hello = Message::Hello {

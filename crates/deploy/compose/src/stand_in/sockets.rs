@@ -20,8 +20,8 @@ const LISTEN_BACKLOG: i32 = 4096;
 pub(super) struct Sockets(Vec<(PortKey, Socket)>);
 
 impl Sockets {
-    /// Opens only the UDP ports. An open TCP port would make wait scripts think that the service is
-    /// up.
+    /// Opens the UDP ports among `ports`. TCP ports are not opened yet, because scripts that wait
+    /// for an open port would conclude that the service is up.
     pub(super) fn open(ports: Vec<PortKey>) -> io::Result<Self> {
         let mut sockets = Self(Vec::new());
         for port in ports.into_iter().filter(|port| port.0 == Protocol::Udp) {
@@ -82,7 +82,7 @@ impl Sockets {
             )));
         }
         if index == self.0.len() {
-            // A kernel may lack IPv6.
+            // Fall back to IPv4 if the kernel lacks IPv6.
             let socket = bind(port, Ipv6Addr::UNSPECIFIED.into())
                 .or_else(|_| bind(port, Ipv4Addr::UNSPECIFIED.into()));
             let socket = socket.map_err(|error| {
@@ -104,7 +104,8 @@ fn bind((protocol, number): PortKey, ip: IpAddr) -> io::Result<Socket> {
     if ip.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // Connections or UDP sessions of an earlier socket may still use the port.
+    // Allow address reuse, because connections or UDP sessions of an earlier socket may still use
+    // the port.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     if protocol == Protocol::Tcp {

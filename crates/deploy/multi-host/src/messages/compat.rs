@@ -47,8 +47,8 @@ impl StageRequest {
         }
     }
 
-    /// Parses the flags. The laptop has validated them, so an invalid one must come from a newer
-    /// version.
+    /// Parses the request's flags into deploy options. The laptop has already validated the flags,
+    /// so a flag that is invalid here must come from a newer version.
     pub fn options(&self) -> Result<DeployOptions, Error> {
         let mut options = DeployOptions {
             move_data: self.moves_data,
@@ -116,8 +116,9 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
         }));
 }
 
-/// Rewords the `--force` hints of hosts before version 0.8.0, which use these exact words even with
-/// `--move-data`.
+/// Rewords the `--force` hints in the report of a host older than version 0.8.0. Such a host gives
+/// the same hint even if the user passed `--move-data`, so the hint is recognised by its exact
+/// words.
 pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
     let checks = report
         .failed_checks

@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 
 use self::compat::StageRequest;
 
-/// The protocol version, incremented with each addition.
+/// The revision of the session protocol that a host supports. It is incremented whenever a release
+/// adds to the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProtocolRevision(u32);
 
@@ -50,9 +51,11 @@ pub struct SessionOptions {
     pub needs_root: bool,
     /// Whether a session that writes files continues if the agent does not respond.
     pub is_agent_optional: bool,
-    /// If not empty, the host runs `docker` with these arguments instead of a session.
+    /// Arguments for `docker`. If there are any, the host runs that `docker` command instead of a
+    /// session.
     pub docker: Vec<String>,
-    /// Whether the host prints the hello line before the output of the `docker` command.
+    /// Whether the host prints the session's greeting line before the output of the `docker`
+    /// command. That line separates the output from anything that the login shell prints.
     pub marks_output: bool,
     /// Whether the user has a terminal, so that the host reports each step as it begins.
     pub has_terminal: bool,
@@ -68,11 +71,12 @@ pub enum Request {
     /// Takes the project's lock, waiting for other runs to finish. Returns whether it had to wait.
     Lock,
     /// Offers the files of a release. Returns the paths whose content the host lacks. The laptop
-    /// then sends a stream for each, and gets a second response.
+    /// then sends one stream for each of those paths, and the host responds a second time.
     Offer(Manifest),
     /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
-    /// Builds and pulls the images for the checked request. Returns [`PendingHostWork`].
+    /// Builds and pulls the images for the deploy that the preceding `Check` request described.
+    /// Returns [`PendingHostWork`].
     Prepare,
     /// Checks that the session has the root privileges that `Invite` and `Join` need.
     RequireRoot,
@@ -81,7 +85,8 @@ pub enum Request {
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
     Release(StageRequest),
-    /// Ends a run that has succeeded on all hosts. The stage runs only if the host has new files.
+    /// Ends a deploy that has succeeded on all hosts. The host runs the given stage only if it
+    /// still has files to install or an outdated override file.
     Finish(StageRequest),
     /// Measures a mount. Returns a [`DiskUsage`].
     Measure(DataMount),
@@ -102,8 +107,8 @@ pub enum Request {
     /// Returns whether a directory contains the probe file with this name.
     FindProbe(DataMount, String),
     RemoveProbe,
-    /// Stops these services, which have just moved here, unless clients may have written to them.
-    /// Returns whether it did.
+    /// Stops these services, which have just moved to this host, and returns `true`. If clients may
+    /// already have written to their data, leaves them running and returns `false`.
     AbortMove(Vec<String>),
     /// Makes this host the home of these stopped services again, and restarts their containers.
     /// Returns the services whose containers a stand-in has replaced since.
@@ -144,8 +149,8 @@ pub enum Request {
         is_complete: bool,
         covers_all_hosts: bool,
     },
-    /// Follows these logs, including those of later containers, until the session ends. Responds
-    /// after a moment with whether more output can come.
+    /// Follows the selected logs, including those of containers that start later, until the session
+    /// ends. The host responds after a short wait, with whether more output can come.
     FollowLogs(LogSelection),
 }
 
@@ -184,8 +189,8 @@ pub struct HostDescription {
     /// The name and address of this host, and then those of all other members, alive or dead.
     pub members: Vec<String>,
     pub directory: String,
-    /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run
-    /// in another directory.
+    /// Whether only the project's volumes are left on the host, as after a plain `docker compose
+    /// down`. If so, the project may have run in a directory other than `directory`.
     pub was_taken_down: bool,
     /// Another directory that has the project's name and a Compose file. Set only if the project
     /// has neither containers nor a placement.
@@ -216,11 +221,11 @@ pub struct Container {
 #[serde(default)]
 pub struct HostReport {
     pub services: Vec<Service>,
-    /// The mounts inside the project directory. Used to decide which files an upload may change,
-    /// and by laptops with version 0.6.0.
+    /// The mounts inside the project directory. The host uses them to decide which files an upload
+    /// may change. Laptops with version 0.6.0 read them too.
     pub mounts: Vec<ProjectMount>,
     pub inputs: Vec<MountInput>,
-    /// The sent files that the run deletes.
+    /// The paths of previously uploaded files that this deploy deletes from the host.
     pub deletions: Vec<String>,
     /// The paths that are no longer under `include`. They stay on the host, but builds lack them.
     pub dropped_includes: Vec<String>,
@@ -274,8 +279,8 @@ pub struct Service {
     pub data: DataState,
     /// The name of the cluster member that holds the service's data.
     pub home: Option<String>,
-    /// The mounts with the service's data on this host. Unless its state is [`DataState::Here`],
-    /// these are the mounts that would get the data.
+    /// The mounts that hold the service's data on this host. If `data` is not [`DataState::Here`],
+    /// these are instead the mounts that would receive the data in a move.
     #[serde(rename = "places")]
     pub data_mounts: Vec<DataMount>,
 }
@@ -311,7 +316,8 @@ impl DataMount {
 #[serde(default)]
 pub struct MountInput {
     pub mount: DataMount,
-    /// The source relative to the project directory, if it is inside that.
+    /// The mount source's path relative to the project directory; `None` if the source is not
+    /// inside that directory.
     pub project_path: Option<String>,
     pub access: MountAccess,
     /// Whether the host runs the service now.
@@ -323,14 +329,15 @@ pub struct MountInput {
     pub host_files: HostFiles,
     /// Whether a container seems to have written these files.
     pub is_written: bool,
-    /// The current container's source for this mount, if it is different and has files.
+    /// The source that the service's current container uses for this mount. Set only if it differs
+    /// from the new source and has files.
     pub previous_source: Option<String>,
 }
 
 impl MountInput {
-    /// Returns the mount source that has files which did not come from the checkout, if any. This
-    /// may be the running container's source rather than the new one, since `~` may have resolved
-    /// differently for that container.
+    /// Returns the mount's source on the host if that source has files which did not come from the
+    /// checkout. The result may be the running container's source rather than the new one, since
+    /// `~` may have resolved differently for that container.
     pub(crate) fn host_owned_source(&self) -> Option<&String> {
         match self.host_files {
             HostFiles::Some(_) => Some(&self.mount.source),
@@ -366,8 +373,8 @@ pub enum HostFiles {
     #[default]
     Unknown,
     None,
-    /// The mount has files that did not come from the checkout. Includes their hash, unless they
-    /// are too many, too large or unreadable.
+    /// The mount has files that did not come from the checkout. Holds a hash of those files, or
+    /// `None` if they are too many, too large or unreadable.
     Some(Option<u64>),
 }
 
@@ -396,8 +403,8 @@ pub struct DiskUsage {
     pub last_write: Option<i64>,
     /// A shell command for the host that moves the files to a backup directory.
     pub backup_command: Option<String>,
-    /// Where the host will move the modified copy left by a rolled-back move, before it receives a
-    /// new one.
+    /// The planned backup of the files at this mount source, if a rolled-back move left a modified
+    /// copy there. The host makes the backup before it receives a new copy.
     pub backup: Option<PlannedBackup>,
 }
 
@@ -405,12 +412,13 @@ pub struct DiskUsage {
 #[serde(default)]
 pub struct PlannedBackup {
     pub path: String,
-    /// The free space at that path, if it is on another disk than the copy.
+    /// The free space at the backup path. Set only if that path is on a different disk than the
+    /// files to back up.
     pub free_bytes: Option<u64>,
 }
 
-/// A host's history of the variables that select images. Unlike other stored values, these are not
-/// secret.
+/// A host's history of the variables that are used in `image:` keys. The host sends their values to
+/// the laptop because, unlike other stored variables, they are not secret.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageHistory {
@@ -430,10 +438,11 @@ pub struct PendingHostWork {
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
     pub is_override_outdated: bool,
-    /// The services that the project no longer has, if they are removed.
+    /// The services that are no longer in the Compose file, and that this deploy removes.
     pub orphans: Vec<String>,
-    /// The IDs of containers that must restart with a dependency or because of `--recreate`. They
-    /// are passed to each stage, which sees only part of the deploy.
+    /// The IDs of containers that must restart, either because a dependency restarts or because of
+    /// `--recreate`. The laptop passes this list to each stage, because a stage sees only part of
+    /// the deploy.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
     /// Informational messages that need no action.
@@ -451,8 +460,9 @@ pub struct PendingHostWork {
 pub struct ServiceImage {
     pub service: String,
     pub reference: String,
-    /// The image ID and its registry digests, since the ID depends on the image store. Empty if a
-    /// dry run has not pulled the image.
+    /// The image ID and the image's registry digests. The digests are included because the ID of
+    /// the same image differs between Docker's image stores. Empty if a dry run has not pulled the
+    /// image.
     pub digests: Vec<String>,
 }
 

@@ -20,8 +20,8 @@ pub struct AlreadyFailingServices {
 }
 
 impl AlreadyFailingServices {
-    /// Collects the failing services. One that moves with its data is excluded, since its failure
-    /// must roll back the move.
+    /// Collects the services that are failing before the deploy. A service that moves with its data
+    /// is left out, since its failure must roll back the move.
     pub fn new(statuses: &[ServiceStatus], steps: &[RunStep]) -> Self {
         let moves = |name: &String| {
             let mut steps = steps.iter();
@@ -52,8 +52,8 @@ impl AlreadyFailingServices {
             && others.all(|status| status.difference.is_none())
     }
 
-    /// Gives each already failing service its own steps, after the other services of its original
-    /// step.
+    /// Splits the steps so that each already failing service has steps of its own. Each new step
+    /// comes right after the step from which it was split.
     pub fn isolate_failing_services(&self, steps: &[RunStep]) -> Vec<RunStep> {
         let mut isolated = Vec::new();
         for step in steps {

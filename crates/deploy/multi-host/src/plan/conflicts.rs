@@ -33,7 +33,8 @@ pub(super) fn conflict_error(
         PlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
             fixes.push(how_to_move(name, old, new, advice));
-            // Suggest that the data may be a mere cache only if it has never been moved before.
+            // Suggest that the data may be just a cache only if the user has never moved this
+            // service's data before.
             if new.data_state(name) != DataState::HandedOver {
                 fixes.push(format!("if {name} only keeps a cache, {disposable}"));
             }
@@ -97,9 +98,11 @@ pub(super) fn conflict_error(
 /// Details for the error about a service that has copies of its data on several hosts.
 #[derive(Default)]
 struct DataCopies<'a> {
-    /// The size and last write time of each copy. Only root can measure volumes.
+    /// A description of each copy, with its size and last write time. Volumes can only be measured
+    /// if the session runs as root.
     summaries: Vec<String>,
-    /// The host to which the service would return, if it still has its old copy.
+    /// The host that the service is about to return to, if that host still has the service's old
+    /// data.
     earlier_home: Option<&'a str>,
 }
 
@@ -141,7 +144,8 @@ impl<'a> DataCopies<'a> {
     }
 }
 
-/// Says how to move a service, including what has to change before `--move-data` is accepted.
+/// Returns advice on how to move a service's data, including any change that the user must make
+/// before `--move-data` is accepted.
 fn how_to_move(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
     let (mounts, to) = (old.data_mounts(name), &new.destination);
     let flag = advice.how_to_pass_project_flag("--move-data");

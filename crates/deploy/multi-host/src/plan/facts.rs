@@ -54,7 +54,8 @@ pub struct Host {
     pub listed: Vec<String>,
     /// The services that the host has at the end of this run.
     pub placement: Vec<String>,
-    /// Whether the host's login shell prints to standard output.
+    /// Whether the host's login shell prints text, such as a banner, to standard output before the
+    /// session starts.
     pub has_banner: bool,
     pub description: HostDescription,
     pub report: HostReport,
@@ -148,8 +149,8 @@ impl Host {
     }
 }
 
-/// Returns the services of all hosts, without duplicates. A host's own override file may add a
-/// service.
+/// Returns the services that any host reports, without duplicates. The hosts' lists can differ,
+/// because a host's own override file may add a service.
 pub(super) fn all_services(hosts: &[Host]) -> Vec<&Service> {
     let mut all = Vec::<&Service>::new();
     for service in hosts.iter().flat_map(|host| &host.report.services) {

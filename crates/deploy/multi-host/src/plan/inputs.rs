@@ -16,8 +16,8 @@ use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
 
 const PROBLEM_CATEGORY: &str = "files";
 
-/// A planned copy of files that a service only reads, so that no service has to stop for it. Hosts
-/// are identified by index.
+/// A planned copy, from one host to another, of files that a service only reads. No service has to
+/// stop for such a copy. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInputCopy {
     pub from: usize,
@@ -33,7 +33,8 @@ struct MountOnTwoHosts<'a> {
     to: usize,
     old: &'a MountInput,
     new: &'a MountInput,
-    /// Another service that writes these files, so that a copy would become outdated.
+    /// The name of another service that writes these files, if there is one. Its writes would make
+    /// a copy outdated.
     writer: Option<&'a str>,
 }
 
@@ -65,8 +66,8 @@ pub(crate) fn find_host_with_files<'a>(
     })
 }
 
-/// Plans the copies of input files between hosts. May also add to `moves` and to the `failed`
-/// checks.
+/// Plans the copies between hosts of the files that services only read. It may also add data moves
+/// to `moves`, and failed checks to `failed`.
 pub(super) fn plan(
     hosts: &[Host],
     options: &UpOptions,
@@ -131,8 +132,8 @@ pub(super) fn plan(
                     }
                     copies.push(pair.to_input_copy());
                 }
-                // The service that writes these files runs on this host too, so the checks of its
-                // data already decide which files are here.
+                // The service that writes these files runs on this host too. The data checks of
+                // that service already cover the files, so nothing is needed here.
                 Some(_) if has_local_writer => {}
                 Some(InputAction::Warning(relation)) => failed.push(pair.warning(relation).into()),
                 Some(InputAction::Copy | InputAction::Move) => {
@@ -328,8 +329,8 @@ impl MountOnTwoHosts<'_> {
     }
 }
 
-/// Fills in the size of each copy, and drops copies that another one covers. Returns an error for
-/// each target that already has files or lacks disk space.
+/// Fills in the size of each copy, and drops each copy whose files are already part of another
+/// copy. Returns an error for each target that already has files or lacks disk space.
 pub(crate) fn check_copies(
     copies: &mut Vec<MountInputCopy>,
     hosts: &[Host],

@@ -16,8 +16,8 @@ pub struct JoinPlan {
 
 pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
     let is_alone = |host: &Host| host.description.members.len() <= 1;
-    // Prefer an established host as the inviter: joining restarts the agent, and ends its guests'
-    // invitations.
+    // Prefer a host that is already in a cluster as the inviter. The other hosts have to join,
+    // which restarts their agents and ends their guests' invitations.
     let rank = |host: &Host| {
         (
             is_alone(host),

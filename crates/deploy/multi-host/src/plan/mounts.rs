@@ -81,8 +81,8 @@ impl<'a> ClassifiedMounts<'a> {
         })
     }
 
-    /// Returns each host's facts about a service's data, from which the data rule decides where the
-    /// service may run.
+    /// Returns each host's facts about a service's data. `decide_data_placement` uses them to
+    /// decide where the service may run.
     pub(super) fn data_facts(&self, name: &str) -> Vec<HostDataFacts<'a>> {
         let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
@@ -113,8 +113,9 @@ fn has_only_config(host: &Host, name: &str) -> bool {
         })
 }
 
-/// Whether `host` only appears to have a copy of a service's data: each of its mounts is empty, or
-/// is storage shared with the one host that runs the service.
+/// Whether the host at index `host` only appears to have a copy of a service's data. This is the
+/// case if each of the service's mounts on that host is empty, or is storage shared with the single
+/// host that runs the service.
 fn shares_storage_with_home(
     hosts: &[Host],
     host: usize,

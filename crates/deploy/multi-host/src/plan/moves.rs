@@ -53,7 +53,8 @@ pub trait HostStorage {
     fn digest(&mut self, location: MountLocation<'_>) -> Option<MountDigest>;
 }
 
-/// Adds the move of a service, merged with the moves of the services that share something with it.
+/// Adds a service's data move to `moves`. Services that share files or a namespace are merged into
+/// one move.
 pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
     let host = &hosts[from];
     let overlap = |one: &DataMount, other: &DataMount| {
@@ -86,7 +87,8 @@ pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: 
     moves.push(merged);
 }
 
-/// Fills in the transfers of the moves. Returns errors and warnings.
+/// Checks each move, and fills in the volumes and directories that it has to copy. Returns the
+/// errors and warnings found.
 pub fn check_moves(
     moves: &mut [Move],
     hosts: &[Host],
@@ -297,7 +299,8 @@ fn add_duplicate_data_fixes(
 }
 
 impl Transfer {
-    /// Whether this transfer also carries another mount: the same one, or one nested in it.
+    /// Whether this transfer already copies the files of the mount from `source` to `target`,
+    /// because it has the same target or contains that mount.
     pub(super) fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
         let nested = nested_source_path(&self.target, target);
         self.target.source == target.source

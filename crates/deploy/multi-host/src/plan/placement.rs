@@ -12,8 +12,8 @@ use crate::{
     project::{Settings, settings::unknown_name_message},
 };
 
-/// Sets each host's placement. A service stays where it is if the run names specific services, or
-/// if all its new hosts are skipped.
+/// Sets the list of services that each host runs after this deploy. A service stays on its current
+/// hosts if the command names specific services, or if all of the service's new hosts are skipped.
 pub fn assign_placements(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
@@ -28,8 +28,9 @@ pub fn assign_placements(hosts: &mut [Host], settings: &Settings, options: &UpOp
     }
 }
 
-/// Fails if the services already run under another project name. A project named after its
-/// directory would start a second time, without its data, from a clone with a different name.
+/// Fails if the services already run under another project name. This happens if the project is
+/// named after its directory, and the user deploys from a clone with a different directory name.
+/// The deploy would then start a second copy of the project, without its data.
 pub fn check_renamed_project(
     hosts: &[Host],
     project: &str,
@@ -62,7 +63,8 @@ pub fn check_renamed_project(
     )))
 }
 
-/// Reports unknown service names, and services that no host is assigned.
+/// Returns an error for each unknown service name, and for each service that `sidecar.yaml` assigns
+/// to no host.
 pub fn check_service_names(
     hosts: &[Host],
     settings: &Settings,
@@ -128,8 +130,9 @@ pub fn check_service_names(
     errors
 }
 
-/// Compares the hosts' Compose and env files. A file that only some hosts have would give one
-/// service different settings. Contents may differ on purpose.
+/// Checks that the hosts have the same set of Compose and env files. If only some hosts had a file,
+/// a service would get different settings on different hosts. The files' contents are not compared,
+/// since they may differ on purpose.
 pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, host) in hosts.iter().enumerate() {

@@ -7,17 +7,19 @@ use compose::options::{Stage, StageKind};
 
 use super::{facts::Host, moves::Move, schedule::RunStep};
 
-/// A run that has failed.
+/// The progress that a `sidecar up` had made when it failed.
 #[derive(Debug)]
 pub struct FailedRun<'a> {
     pub completed: &'a [RunStep],
-    /// The step that failed, or `None` if a check between two steps failed. A failed stage has
-    /// already stored its list of services on the host, whereas a failed data move undoes itself.
+    /// The step that failed, or `None` if a check between two steps failed. The kind of step
+    /// matters for the rollback: a failed stage has already stored its list of services on the
+    /// host, whereas a failed data move undoes itself.
     pub failed: Option<&'a RunStep>,
 }
 
 impl<'a> FailedRun<'a> {
-    /// The completed moves with a service that has not passed its health check, the latest first.
+    /// Returns the completed data moves that include a service which has not yet passed its health
+    /// check on the new host. The latest move comes first.
     pub fn unconfirmed_moves(&self, hosts: &[Host]) -> Vec<&'a Move> {
         let has_passed = |host: usize, name: &String| {
             let mut stages = self

@@ -88,8 +88,8 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
             scheduler.schedule_moved_service_checks(&open);
         }
     }
-    // A forced move back to a host on which the service still runs has nothing to start, so no task
-    // has scheduled it.
+    // Schedule the moves that no task has triggered. This happens if a forced move returns a
+    // service to a host on which it still runs, so that there is nothing to start.
     scheduler.steps.extend(
         scheduler
             .pending_moves
@@ -180,8 +180,8 @@ impl<'a> Scheduler<'a> {
         tasks
     }
 
-    /// Returns the hosts that run a job: just one, unless the job prepares files that each host
-    /// needs locally.
+    /// Returns the indices of the hosts that should run a job. This is normally a single host. It
+    /// is several if the job prepares files that each host needs locally.
     fn hosts_of_job(&self, job: &Service) -> Vec<usize> {
         let able = (0..self.hosts.len()).filter(|host| {
             self.hosts[*host]
@@ -237,9 +237,9 @@ impl<'a> Scheduler<'a> {
         self.steps.push(RunStep::Move(planned.clone()));
     }
 
-    /// Adds a stage that starts only the stand-ins on the new host, unless an earlier stage has
-    /// done so. A host with an old copy of the data is skipped until the move has decided which
-    /// copy is current.
+    /// Adds a stage that starts only the stand-ins on a move's new host, if no earlier stage has
+    /// started them. No stage is added for a host with an old copy of the data, because the move
+    /// must first decide which copy is current.
     fn prepare_new_host(&mut self, planned: &Move) {
         let host = &self.hosts[planned.to];
         let has_old_copy = planned
@@ -262,7 +262,8 @@ impl<'a> Scheduler<'a> {
             .any(|active| contains_name(&active.services, name))
     }
 
-    /// Checks the moved services once all of them have started.
+    /// Schedules the health checks of the services that moved with their data, once the starts of
+    /// all of them are scheduled.
     fn schedule_moved_service_checks(&mut self, open: &[Assignment<'a>]) {
         let is_moved = |task: &Assignment<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
@@ -293,8 +294,8 @@ impl<'a> Scheduler<'a> {
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
 
-        // Replace before starting: only a replacement can be rolled back, so additional hosts get a
-        // release that has already passed.
+        // Schedule replacements before starts. Only a replacement can be rolled back, so a service
+        // should start on additional hosts only after its release has passed as a replacement.
         for action in [Action::Run, Action::Replace, Action::Start] {
             for host in 0..self.hosts.len() {
                 let batch: Vec<_> = tasks
@@ -314,8 +315,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Whether some host already runs the service, and serves its calls until the new containers
-    /// are ready.
+    /// Whether some host already runs the service, and keeps serving its calls until the new
+    /// containers are ready.
     fn is_serving(&self, Service { name, .. }: &Service) -> bool {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
@@ -338,8 +339,9 @@ impl<'a> Scheduler<'a> {
             .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
     }
 
-    /// Builds a host's stage. A service stays in its old host's placement until the last stage, but
-    /// a stateful one is placed only on the host that has its data.
+    /// Builds a stage for the host at `index`. A service that leaves the host stays in that host's
+    /// list of services until the last stage. The exception is a stateful service, which is listed
+    /// only on the host that has its data.
     fn build_stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self

@@ -52,7 +52,8 @@ pub(crate) fn check(
     problems
 }
 
-/// The forwarded variables whose values are new to a host.
+/// Returns the names of the forwarded variables whose value in this shell differs from the value
+/// that the host has stored.
 pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String> {
     let mut digests = shell.value_hashes();
     digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
@@ -76,8 +77,8 @@ pub(crate) fn reused_variables(
     stored.map(describe).collect()
 }
 
-/// Fails if the hosts have different stored values for a variable. A new host has none, and a
-/// failed deploy may have reached only some hosts.
+/// Returns an error if the hosts do not all have the same stored value for a variable. They can
+/// differ because a new host has no value, or because a failed deploy reached only some hosts.
 fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     let stored = |host: &Host| host.report.stored_variables.get(name).copied();
     let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
@@ -113,8 +114,9 @@ fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Pr
         .then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(format!("set {name} for each run")))
 }
 
-/// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
-/// of a password after a `$`, which must not be printed.
+/// Passes on Compose's warnings about unset variables, taking care not to reveal secrets. In an env
+/// file, Compose may mistake the part of a password after a `$` for a variable, and such a name
+/// must not be printed.
 fn unset_variable_warnings(
     host: &Host,
     shell: &Environment,

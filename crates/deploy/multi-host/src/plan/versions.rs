@@ -22,7 +22,7 @@ const UNKNOWN_VALUE_PLACEHOLDER: &str = "…";
 /// How a run relates to earlier deploys.
 #[derive(Debug, Default)]
 pub struct VersionComparison {
-    /// The warning that the run reuses images of another commit.
+    /// A warning that this deploy reuses images that were deployed with another commit, if it does.
     pub mismatch: Option<Problem>,
     /// How to return to the last working deploy if the run fails.
     pub last_working: Option<RollbackAdvice>,
@@ -32,10 +32,11 @@ pub struct VersionComparison {
 
 #[derive(Debug, Default)]
 pub struct RollbackAdvice {
-    /// The commit to return to; `None` if that deploy had no commit, or uncommitted changes.
+    /// The commit to return to; `None` if the earlier deploy had no commit or had uncommitted
+    /// changes.
     pub commit: Option<String>,
-    /// The command to run; `None` if no variable selects an image, so that the commit alone
-    /// decides.
+    /// The `sidecar up` command that restores the earlier images. `None` if no variable selects an
+    /// image, in which case checking out the commit is enough.
     pub command: Option<String>,
     /// The stateful services whose images this run changes.
     pub stateful: Vec<String>,
@@ -48,7 +49,7 @@ pub(crate) struct VersionInputs<'a> {
     pub(crate) shell: &'a Environment,
     /// The variables used in `image:` keys, each with the services whose image it selects.
     pub(crate) image_variables: &'a BTreeMap<String, BTreeSet<String>>,
-    /// Whether the checkout is a proper ancestor of a commit.
+    /// Returns whether the checked-out commit is a proper ancestor of the given commit.
     pub(crate) is_behind: &'a dyn Fn(&str) -> bool,
 }
 
@@ -194,8 +195,9 @@ impl<'a> VersionInputs<'a> {
         if let Some(value) = latest.and_then(|deploy| deploy.image_variables.get(variable)) {
             return Some(value);
         }
-        // Require all hosts to have the value from a later commit. A single one proves nothing,
-        // since a host that was added later may have recorded an older value under a later commit.
+        // Treat the stored value as too new only if every host recorded it under a later commit.
+        // One such host proves nothing, since a host that was added later may have recorded an
+        // older value under a later commit.
         let sources = BTreeSet::from_iter(
             self.hosts
                 .iter()
@@ -208,8 +210,8 @@ impl<'a> VersionInputs<'a> {
         .then_some(UNKNOWN_VALUE_PLACEHOLDER)
     }
 
-    /// Describes how to return to the last deploy. Returns `None` if there was none, or if it
-    /// equals this one.
+    /// Returns advice on how to go back to the `last` successful deploy. Returns `None` on a first
+    /// deploy, or if `last` has the same commit and image variables as `this` deploy.
     fn rollback_advice(
         &self,
         last: Option<&PastDeploy>,

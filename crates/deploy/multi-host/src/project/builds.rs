@@ -28,8 +28,9 @@ impl BuildSpec {
     }
 }
 
-/// Returns the project path of a pattern's components before the first wildcard. Returns `None` for
-/// a pattern such as `package*.json`, which would otherwise yield the whole build context.
+/// Returns the part of a Dockerfile source pattern before its first component with a wildcard, as a
+/// path relative to the project directory. Returns `None` if that part is empty, as for
+/// `package*.json`, because the path would then be the whole build context.
 pub(super) fn path_before_wildcard(context: &str, pattern: &str) -> Option<String> {
     let fixed = pattern
         .split('/')

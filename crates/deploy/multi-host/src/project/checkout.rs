@@ -32,7 +32,7 @@ pub struct Checkout {
     pub references: ComposeReferences,
     /// The files that Git tracks; empty outside a repository.
     pub(super) tracked: BTreeSet<String>,
-    /// The files that Git ignores, in a repository that tracks none yet.
+    /// The files that Git ignores. Filled in only if the repository does not track any file yet.
     pub(super) ignored: Vec<String>,
 }
 
@@ -63,7 +63,8 @@ impl Checkout {
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
         let references = match ComposeReferences::find(&root, &settings, &is_sent) {
-            // Prefer the errors in sidecar.yaml, which explain the failure better.
+            // If sidecar.yaml has errors, ignore this failure and report those instead. They
+            // explain the cause better.
             Err(_) if !settings.errors.is_empty() => ComposeReferences::default(),
             found => found?,
         };
@@ -302,9 +303,10 @@ impl Checkout {
             && !self.tracked.contains(path)
     }
 
-    /// Whether a file is `sidecar.yaml` or a generated override file. Neither is ever uploaded.
-    /// `sidecar.yaml` would end up in the build context, so that every move of a service changed
-    /// the images. An override file only applies to the machine on which it was generated.
+    /// Whether a file is `sidecar.yaml` or a generated override file. Neither is ever uploaded. An
+    /// uploaded `sidecar.yaml` would be part of the build context, so moving a service to another
+    /// host would change the images. An override file is valid only on the machine that generated
+    /// it.
     pub(super) fn is_sidecar_file(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
@@ -334,8 +336,9 @@ impl Checkout {
         self.files_in("", &left_out)
     }
 
-    /// Lists the files of an `include` path. Fails if there are none, since a checkout without the
-    /// build output would delete it on the hosts.
+    /// Lists the files of a path under `include` in `sidecar.yaml`. Fails if there are none. Such a
+    /// path usually holds build output, and deploying a checkout that lacks it would delete it on
+    /// the hosts.
     fn included_files(&self, path: &str) -> io::Result<BTreeSet<String>> {
         let files = match self.root.join(path).exists() {
             true => self.files_in(path, &[])?,
@@ -345,8 +348,8 @@ impl Checkout {
             .iter()
             .all(|file| file != path && is_placeholder(Path::new(file)))
         {
-            // Images are built only from uploaded files. So do not suggest keeping the hosts' files
-            // if a build may need this path.
+            // Images are built only from uploaded files, not from files that the hosts keep. So if
+            // a build may need this path, do not suggest removing it from `include`.
             let may_be_built_in = self
                 .references
                 .builds
@@ -366,7 +369,7 @@ impl Checkout {
         Ok(files)
     }
 
-    /// The files at or below a path, which itself may be a link.
+    /// Lists the files at or below `path`. The path itself may be a symlink.
     fn files_in(&self, path: &str, left_out: &[String]) -> io::Result<BTreeSet<String>> {
         let real = self
             .root

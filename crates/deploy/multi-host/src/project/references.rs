@@ -93,7 +93,7 @@ struct ComposeFileReader<'a> {
     root: &'a Path,
     scope: VariableScope,
     jobs: Vec<String>,
-    /// The services without an `image`, each with the one that it `extends`.
+    /// The services that have no `image`, each paired with the service that it `extends`.
     extensions: Vec<(String, String)>,
     /// The top-level `volumes` of each file.
     volumes: Vec<Value>,
@@ -336,8 +336,8 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    /// Finishes `image_variables`: drops the variables that are not forwarded, and adds the
-    /// services that inherit their image through `extends`.
+    /// Completes `image_variables` once all files are read. It drops the variables that are not
+    /// forwarded to the hosts, and adds the services that inherit their image through `extends`.
     fn complete_image_variables(&mut self, settings: &Settings) {
         let variables = &mut self.found.image_variables;
         variables.retain(|name, _| settings.environment.contains(name));
@@ -426,9 +426,9 @@ impl ComposeFileReader<'_> {
         self.collect_references(&rest, base, None);
     }
 
-    /// Recursively finds variables and files in `value`, since YAML anchors can be anywhere. The
-    /// parser limits the depth. `optional` is the service with `profiles` that the value belongs
-    /// to.
+    /// Records the variables and files that `value` refers to. The search is recursive, since YAML
+    /// anchors can be anywhere, and the parser limits its depth. `optional` is the name of the
+    /// enclosing service if that service has `profiles`.
     fn collect_references(&mut self, value: &Value, base: &str, optional: Option<&str>) {
         variables::variable_names(value.as_str().unwrap_or_default())
             .for_each(|name| self.record_variable_use(name, optional));

@@ -28,7 +28,8 @@ const SERVICE_KEY_LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("direct", "SidecarDirect", ["false", "true"]),
     ("data", "SidecarData", ["false", "true"]),
 ];
-/// Variables that would redirect Compose on a host, or select another project there.
+/// Variables that must not be forwarded to the hosts, because they would change which files, daemon
+/// or project Compose uses there.
 const RESERVED_VARIABLES: [&str; 11] = [
     "COMPOSE_ENV_FILES",
     "COMPOSE_FILE",
@@ -42,7 +43,8 @@ const RESERVED_VARIABLES: [&str; 11] = [
     "PATH",
     "PWD",
 ];
-/// Maximum number of hosts. Each needs a process, three pipes and two threads.
+/// Maximum number of hosts in `sidecar.yaml`. Each host needs a process, three pipes and two
+/// threads on the user's machine.
 const HOSTS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -289,7 +291,7 @@ impl Settings {
         self.placed_services().any(|name| name == service)
     }
 
-    /// The services of all hosts.
+    /// Returns the service names that `sidecar.yaml` lists under any host.
     pub fn placed_services(&self) -> impl Iterator<Item = &str> {
         let services = self.hosts.iter().flat_map(|(_, services)| services);
         services.map(String::as_str)
@@ -317,8 +319,8 @@ impl Settings {
         Problem::failed("file", format!("{}{line}: {text}", self.file_name))
     }
 
-    /// Finds the line of a key path by searching for each key after the previous one, since the
-    /// parser keeps no positions.
+    /// Returns the number of the line at which a nested key appears in the file. The YAML parser
+    /// keeps no positions, so this searches the text for each key of `key_path` in turn.
     fn line_of(&self, key_path: &[&str]) -> Option<usize> {
         let is_in_word = |char: char| char.is_alphanumeric() || "-_.@/".contains(char);
         let mut found = None;

@@ -22,7 +22,7 @@ const COMPARED_FILES_MAX: usize = 2000;
 /// Files that only the data directory of a database has.
 const DATABASE_MARKER_FILES: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
 
-/// What the user's machine has at the source of a mount.
+/// The file or directory on the user's machine that corresponds to a mount's source.
 #[derive(Debug)]
 pub(crate) struct LocalSource {
     /// The path as the Compose file means it, such as `dist`, `../shared` or `~/certs`.
@@ -31,8 +31,8 @@ pub(crate) struct LocalSource {
 }
 
 impl LocalSource {
-    /// Whether the source is a user's personal configuration, such as `~/.aws`. A host has its own,
-    /// or needs none.
+    /// Whether the source is a user's personal configuration, such as `~/.aws`. Such files need not
+    /// be uploaded: a host either has its own version or does not need them.
     pub(crate) fn is_user_dotfile(&self) -> bool {
         self.display_name.starts_with("~/.")
     }
@@ -181,9 +181,9 @@ impl Checkout {
         unsent
     }
 
-    /// Names the untracked files among these paths, for a message. Files in an included or ignored
-    /// directory are grouped, and only counted if there are many. Without Git, other files are
-    /// named only if they are secrets.
+    /// Describes the untracked files among `paths` for a message. Files in an included or ignored
+    /// directory are grouped by directory, and a large group is shown as a count instead of by
+    /// name. If the project is not in Git, the remaining files are named only if they are secrets.
     pub(crate) fn describe_untracked_files(&self, paths: &[String]) -> Vec<String> {
         let (mut titles, mut counts) = (Vec::new(), BTreeMap::<&str, Vec<&String>>::new());
         for path in paths.iter().filter(|path| !self.tracked.contains(*path)) {

@@ -33,8 +33,8 @@ pub(crate) struct MountComparison<'a> {
 }
 
 impl MountComparison<'_> {
-    /// Adds the problems found to `hosts`, and returns separately those that `--force` can
-    /// override.
+    /// Compares the mounts of all hosts with the user's machine. Returns the failed checks that
+    /// `--force` can override, and adds all other problems to `hosts`.
     pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
@@ -45,8 +45,9 @@ impl MountComparison<'_> {
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
                 let problem =
                     match find_host_with_files(&hosts.facts, index, input).filter(|_| is_lacking) {
-                        // Another host has these files, so this host either gets a copy or fails the
-                        // checks. Compare the local files with that other host's instead.
+                        // This host lacks the files but another host has them, so this host either
+                        // gets a copy or fails the checks. Compare the files on the user's machine
+                        // with those on the other host instead.
                         Some((from, old)) => local.and_then(|local| {
                             self.unsent_files_warning(
                                 &mut hosts.sessions[from],
@@ -79,8 +80,9 @@ impl MountComparison<'_> {
         failed
     }
 
-    /// Compares the env files outside the project with those on a host. Only Compose reads them, so
-    /// the host's report does not list them as mounts.
+    /// Compares the env files outside the project directory on the user's machine with those on a
+    /// host. They need this separate comparison because only Compose reads them, so the host's
+    /// report does not list them as mounts.
     fn compare_outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
@@ -100,9 +102,9 @@ impl MountComparison<'_> {
         warnings.collect()
     }
 
-    /// Whether the service needs this mount's files: on the user's machine the source is a file or
-    /// a non-empty directory other than a data directory. An empty directory on the host could not
-    /// replace it.
+    /// Whether the service needs this mount's files, so that an empty directory on the host would
+    /// not do. This is assumed if, on the user's machine, the mount source is a file, or a
+    /// non-empty directory that is not a data directory.
     fn needs_source_files(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
         local.is_some_and(
             |LocalSource {

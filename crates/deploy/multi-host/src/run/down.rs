@@ -75,8 +75,9 @@ pub fn plan(
     Ok(steps(&hosts.facts))
 }
 
-/// Rejects planned deletions of external volumes. A host with version 0.7.0 plans them without the
-/// checkout's Compose file.
+/// Returns an error for each volume that the host plans to delete although the checkout's Compose
+/// file may declare it external. A host with version 0.7.0 can plan such a deletion, because it
+/// ignores the checkout's declarations.
 fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
     let references = &checkout.references;
     let rejection = |name: &String| {

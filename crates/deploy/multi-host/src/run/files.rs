@@ -129,9 +129,9 @@ pub(super) fn unresolved_conflicts(
     errors
 }
 
-/// Returns a problem if the checkout lacks the content of submodules. It is an error if the upload
-/// would delete files on a host, or give it Git LFS pointers. If the project has always run without
-/// that content, it is only a warning.
+/// Returns a problem if the checkout lacks the content of submodules. The problem is an error if
+/// the upload would delete files on a host, or upload Git LFS pointers. It is only a warning if the
+/// project has always run without that content.
 pub(super) fn incomplete_submodules(
     hosts: &[Host],
     checkout: &Checkout,

@@ -21,7 +21,8 @@ pub const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 pub struct Reporter {
     pub line: LinePrinter,
     pub problem: fn(Problem),
-    /// Whether a line about a running step replaces the last one, as on a terminal.
+    /// Whether the output is live, as on a terminal: each progress line about a running step
+    /// replaces the previous line.
     pub is_live: bool,
 }
 
@@ -38,8 +39,9 @@ impl Reporter {
     }
 }
 
-/// All hosts of a run. A host that fails a request sent to all is dropped, so that the others can
-/// still report their errors.
+/// All hosts of one `sidecar up` or similar command, with their sessions. If a request goes to all
+/// hosts and one of them fails, that host is dropped from the list, so that the others can still
+/// report their errors.
 #[derive(Debug)]
 pub struct Hosts {
     pub facts: Vec<Host>,
@@ -48,7 +50,8 @@ pub struct Hosts {
     pub problems: Vec<Problem>,
     /// The problems already printed, so that the check after a join does not repeat its warnings.
     printed: Vec<Problem>,
-    /// The project directory of each host by its destination, including the dropped hosts.
+    /// The project directory of each host, by SSH destination. Hosts that were dropped after a
+    /// failure stay in this map.
     directories: BTreeMap<String, String>,
     pub(super) reporter: Reporter,
     pub interruption: Interruption,
@@ -62,7 +65,8 @@ pub fn session_options(checkout: &Checkout) -> SessionOptions {
     }
 }
 
-/// Returns the SSH destination that `word` names, with or without the user part.
+/// Returns the SSH destination in `sidecar.yaml` that `name` refers to. `name` may omit the `user@`
+/// part.
 pub fn find_destination<'a>(checkout: &'a Checkout, name: &str) -> Result<&'a str, Error> {
     let all = destinations(&checkout.settings.hosts);
     let found = all
@@ -129,7 +133,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Sends a request to all hosts in parallel, and passes each response to `keep`.
+    /// Sends a request to all hosts in parallel, and passes each response to `store_response`.
     pub fn call_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
@@ -184,7 +188,8 @@ impl Hosts {
     pub(super) fn acquire_locks(&mut self) -> Result<(), Error> {
         let name_conflicts = membership::name_conflicts(&self.facts);
         if !name_conflicts.is_empty() {
-            // A machine that is listed twice would wait for its own lock.
+            // Stop before locking: if one machine is listed twice, its second session would wait
+            // forever for the lock that its first session holds.
             self.problems.extend(name_conflicts);
             return self.report_problems(NOTHING_CHANGED_MESSAGE);
         }
@@ -231,7 +236,8 @@ impl Hosts {
         problems.any(|problem| problem.severity == Severity::Failed)
     }
 
-    /// Prints the problems, and fails with this text unless all are warnings.
+    /// Prints and clears the collected problems. If any of them is an error rather than a warning,
+    /// returns an error with the message `text`.
     pub fn report_problems(&mut self, text: &str) -> Result<(), Error> {
         let has_errors = self.has_errors();
         let mut problems = std::mem::take(&mut self.problems);

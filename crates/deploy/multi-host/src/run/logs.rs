@@ -6,8 +6,8 @@ use crate::{
     plan::Host,
 };
 
-/// Following stops after this many consecutive responses in which no host expects more output.
-/// Waiting for several bridges the gap during a `docker restart`.
+/// `sidecar logs --follow` exits after this many consecutive polls in which no host expects more
+/// output. One such poll is not enough, because it may fall into the pause of a `docker restart`.
 const IDLE_LOG_POLLS_MAX: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {

@@ -203,8 +203,8 @@ pub(super) fn roll_back(
     sentences
 }
 
-/// Rolls back one move, and returns the services that need a new container on the old host. The
-/// error is the end of a sentence about the move, for a message to the user.
+/// Rolls back one data move, and returns the services that need a new container on the old host. On
+/// failure, returns text that completes a sentence about the move in a message to the user.
 fn revert_move(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());

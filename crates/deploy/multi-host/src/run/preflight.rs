@@ -51,7 +51,8 @@ impl PlannedTransfers {
     }
 }
 
-/// Runs all preflight checks, and prints all errors at once. On success, no host was dropped.
+/// Runs all preflight checks, and prints all errors at once. If this succeeds, `hosts` still
+/// contains every host, since none has failed a request.
 pub(super) fn run_all(
     hosts: &mut Hosts,
     checkout: &Checkout,
@@ -190,7 +191,8 @@ pub(super) fn recheck_after_join(
     )
 }
 
-/// Asks the hosts with at least this protocol revision to check their part of the deploy.
+/// Asks each host that supports at least this protocol `revision` to run the preflight checks for
+/// its part of the deploy.
 fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
     let request = |host: &Host| {
         Request::Check(options.stage_request(Stage {
@@ -214,7 +216,9 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
     });
 }
 
-/// Plans the moves, and prints all problems. `state` is the start of the error message on failure.
+/// Plans the data moves and copies between hosts, and prints all problems found so far. If there
+/// are errors, the returned error message begins with `state`, which says what has been changed so
+/// far.
 fn check_data(
     hosts: &mut Hosts,
     project: &str,

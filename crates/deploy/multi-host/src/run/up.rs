@@ -143,10 +143,12 @@ pub fn join(
     Ok(())
 }
 
-/// Runs the steps, and checks their result. If a step fails, its host rolls it back, and this
-/// function rolls back the data moves whose services have not passed their health checks. If the
-/// service was already failing before the deploy, the other services' steps still run, and the
-/// error is returned afterwards.
+/// Runs the deploy's steps, and verifies the result.
+///
+/// If a step fails, its host rolls it back, and this function rolls back the data moves whose
+/// services have not passed their health checks. If the failed step belongs to a service that was
+/// already failing before the deploy, the other services' steps still run, and the error is
+/// returned afterwards.
 pub fn run(
     hosts: &mut Hosts,
     RunPlan {
@@ -188,8 +190,8 @@ pub fn run(
     Ok(())
 }
 
-/// Runs the steps. Returns the last failure of an already failing service, which does not stop
-/// other steps.
+/// Runs the deploy's steps. The failure of a service that was already failing before the deploy
+/// does not stop the other steps, and the last such failure is returned as `Ok(Some(_))`.
 fn run_steps(
     hosts: &mut Hosts,
     steps: &[RunStep],
@@ -228,7 +230,8 @@ fn run_steps(
     Ok(deferred)
 }
 
-/// Records the deploy on the hosts. It has already succeeded, so a failure here is only a warning.
+/// Adds the deploy to each host's history. The deploy has already succeeded, so a failure to record
+/// it is only a warning.
 fn record_success(hosts: &mut Hosts, versions: &VersionComparison, options: &UpOptions) {
     let request = || Request::RecordSuccess {
         deploy: versions.this_deploy.clone(),

@@ -121,8 +121,8 @@ fn refresh_statuses(hosts: &mut Hosts) -> Result<(), Error> {
     })
 }
 
-/// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], it keeps a host that
-/// fails, since the steps refer to hosts by index.
+/// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], this does not drop a
+/// failing host from `hosts`, because the deploy's steps refer to hosts by index.
 fn call_hosts_supporting_request<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,

@@ -11,8 +11,8 @@ use super::{
     machine::{MemberAgent, SessionContext},
 };
 
-/// Stops the services that have just moved here, unless clients may have changed their data.
-/// Returns whether it stopped them.
+/// Stops the services that have just moved to this host, and returns `true`. If clients may already
+/// have changed their data, leaves them running and returns `false`.
 pub(super) async fn abort_move(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
@@ -25,8 +25,8 @@ pub(super) async fn abort_move(
         .collect();
     let mut new = machine.containers(names).await?;
     let may_have_writes = async || {
-        // Unchanged files prove that nothing was written only after the server has exited, since a
-        // running one may hold acknowledged writes in memory.
+        // Unchanged files show that nothing was written, but only if the server has exited. A
+        // running server may hold acknowledged writes in memory.
         let has_exited = !new.iter().any(LocalContainer::is_up);
         if has_exited && !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
@@ -58,8 +58,8 @@ pub(super) async fn abort_move(
     Ok(true)
 }
 
-/// Whether a container may have served clients. Health alone does not tell: while no instance
-/// passes its `healthcheck`, calls go to those that accept connections.
+/// Whether a container may have served clients. Even a container that was never healthy may have:
+/// while no instance passes its `healthcheck`, calls go to the instances that accept connections.
 async fn may_have_served(
     agent: &impl MemberAgent,
     service: &str,

@@ -15,7 +15,7 @@ use crate::messages::ServiceImage;
 /// The exit code after `SIGKILL`.
 const SIGKILL_EXIT_CODE: i64 = 137;
 
-/// Stops containers at the same time. Returns a warning for each stateful one that had to be
+/// Stops containers concurrently. Returns a warning for each stateful container that had to be
 /// killed.
 pub(super) async fn stop(
     docker: &DockerClient,
@@ -48,7 +48,8 @@ pub(super) async fn stop(
         .collect()
 }
 
-/// Starts containers, the oldest first: one may join the namespaces of an earlier one.
+/// Starts containers in order of creation, because a container may join the namespaces of an older
+/// one.
 pub(super) async fn start(
     docker: &DockerClient,
     containers: &[LocalContainer],
@@ -63,8 +64,8 @@ pub(super) async fn start(
     outcome
 }
 
-/// Whether the agent's health check of this container proves anything. A worker counts as healthy
-/// as soon as it starts.
+/// Whether passing the agent's health check shows that this container works. It does not for a
+/// background worker, which counts as healthy as soon as it starts.
 pub(super) fn has_meaningful_health_check(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
@@ -86,7 +87,8 @@ pub(super) fn accepts_unproxied_connections(container: &LocalContainer) -> bool 
     container.is_up() && is_reachable && listens
 }
 
-/// Returns the services that move to or from this host. Those that leave come with their container.
+/// Returns the services that move to or from this host. Each service that leaves is paired with its
+/// current container.
 fn moving_services<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {

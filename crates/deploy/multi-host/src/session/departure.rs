@@ -17,10 +17,11 @@ use super::{
     machine::{MemberAgent, SessionContext},
 };
 
-/// Time for a container to become healthy after a rollback.
+/// How long the rollback of a data move waits for a restarted container to become healthy and get
+/// traffic.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The services that this session has stopped.
+/// The services that this session has stopped in order to move their data to another host.
 #[derive(Default)]
 pub(super) struct DepartingServices(Vec<DepartingService>);
 
@@ -28,10 +29,10 @@ struct DepartingService {
     name: String,
     /// The service's name in the cluster.
     qualified: String,
-    /// The containers that were running.
+    /// The service's containers that were running before the move stopped them.
     containers: Vec<LocalContainer>,
-    /// Whether the service is stateful. False if only a configuration file moves with it; the
-    /// cluster then records no home for it.
+    /// Whether the service is stateful. This is false if only a configuration file moves with the
+    /// service, in which case the cluster records no home for it.
     is_stateful: bool,
     home: HomeHandoverState,
 }
@@ -102,8 +103,8 @@ impl DepartingServices {
         Ok(())
     }
 
-    /// Makes this host the home again, and waits until the old containers serve traffic. Returns
-    /// the services whose containers are gone.
+    /// Rolls back a data move: records this host as the services' home again, and waits until their
+    /// old containers serve traffic. Returns the services whose old containers no longer exist.
     pub(super) async fn revert_move(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,

@@ -65,9 +65,11 @@ pub(super) struct Deployment {
     outdated: Option<BTreeSet<String>>,
     /// The state of the host and the cluster just before the check.
     preflight_snapshot: Option<HostSnapshot>,
-    /// Whether the check has found nothing to do on this host, and nothing has been done since.
+    /// Whether the preflight checks found nothing to do on this host, and this session has changed
+    /// nothing since.
     is_settled: bool,
-    /// The desired state, held from the build until the deploy begins.
+    /// The desired state that the build step computed. It is kept here until the deploy begins, and
+    /// then sent to the agent.
     desired_state: Option<DesiredDeployState>,
     /// Whether the agent has recorded the desired state.
     pub(super) is_tracked: bool,
@@ -152,8 +154,8 @@ impl Deployment {
             .map(|service| &*service.name)
             .collect();
         let running: Vec<_> = host.services.iter().map(String::as_str).collect();
-        // Plan the file changes only in the first preflight check. A repeated check, after the host
-        // has joined the cluster, does not affect them.
+        // Plan the file changes only in the first preflight check. The check is repeated after the
+        // host joins the cluster, but joining does not affect the files.
         if self.services.is_empty() {
             report.conflicts = self.upload.plan_changes(&report.mounts, &chosen, &running);
         }
@@ -227,7 +229,7 @@ impl Deployment {
         history::load_image_history(machine, &mut self.upload, variables).await
     }
 
-    /// Has the agent record the desired state, unless it already has.
+    /// Asks the agent to record this deploy's desired state. Only the first call has an effect.
     pub(super) async fn begin(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
@@ -300,8 +302,9 @@ impl Deployment {
         error
     }
 
-    /// Installs the uploaded files if necessary, and returns the project directory. A host keeps
-    /// its old files until it has something to deploy.
+    /// Writes the uploaded files to the project directory if that has not happened yet, and returns
+    /// the directory. This is deferred until the host has something to deploy, so the host keeps
+    /// its old files until then.
     pub(super) fn install(&mut self) -> io::Result<ProjectDirectory> {
         // Keep the parent directory private: secrets are often world-readable, so that a
         // container's user can open them.

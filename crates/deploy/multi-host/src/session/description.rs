@@ -20,7 +20,8 @@ use problem::{Error, Exit, Problem};
 use super::machine::{MemberAgent, SessionContext};
 use crate::messages::{Container, HostDescription, ProtocolRevision, SessionOptions};
 
-/// The directory in the user's home for projects that do not already run elsewhere on the host.
+/// The subdirectory of the user's home directory in which new projects are created. A project that
+/// already runs in another directory on the host stays there.
 pub(super) const PROJECTS_DIRECTORY: &str = "sidecar-projects";
 
 pub(super) async fn describe_host(
@@ -79,7 +80,8 @@ pub(super) async fn describe_host(
     Ok(host)
 }
 
-/// Summarises a container for the laptop. `all` may include an ingress that publishes its ports.
+/// Summarises a container for the laptop. `all` is searched for an ingress container that publishes
+/// ports on this container's behalf.
 fn summarize_container(container: &docker::Container, all: &[docker::Container]) -> Container {
     let label = |name| container.label(name).unwrap_or_default().to_owned();
     let qualified = format!("{}/{}", label(PROJECT_LABEL), label(SERVICE_LABEL));
@@ -122,8 +124,9 @@ fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
     ))
 }
 
-/// Returns the project's directory. `present` is the recorded directory of the first Compose file,
-/// which may be on another machine, as with `DOCKER_HOST`.
+/// Returns the project's directory on this host. `present` is the recorded directory of the first
+/// Compose file. That recorded path may refer to another machine, for example if the project was
+/// deployed through `DOCKER_HOST`.
 fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)

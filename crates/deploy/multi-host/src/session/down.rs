@@ -119,7 +119,8 @@ impl HostTeardown {
         &self,
         machine: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
-        // The project is withdrawn from skipped hosts too, so report that all hosts are covered.
+        // Report that the command covered all hosts, even if it skipped some. The skipped hosts no
+        // longer belong to the project either.
         let succeeded = DeployEvent::Succeeded {
             covers_all_hosts: true,
         };
@@ -140,7 +141,8 @@ impl HostTeardown {
         Ok(())
     }
 
-    /// Keeps only what a later `up` needs to find the project's directory and its bind mounts.
+    /// Reduces the stored placement after `down --volumes` to what a later `up` needs to find the
+    /// project's directory and its bind mounts.
     async fn reset_placement(
         &self,
         docker: &DockerClient,
@@ -184,7 +186,8 @@ impl HostTeardown {
     }
 }
 
-/// Reads the project as it was last deployed. The laptop may have another version by now.
+/// Loads the project from the files that were last deployed to this host. The laptop's checkout may
+/// have changed since then.
 async fn deployed_source(
     options: &SessionOptions,
     host: &HostDescription,
@@ -202,8 +205,9 @@ fn working_directory(options: &SessionOptions, host: &HostDescription) -> PathBu
     }
 }
 
-/// Reads the volumes that the deployed files declare. Compose's `project` has the exact names, but
-/// omits volumes that no service mounts, and is `None` if even one env file is missing.
+/// Returns the volumes that the deployed Compose files declare, by parsing those files and merging
+/// in `project`. `project` is Compose's own output. It has the exact volume names, but omits
+/// volumes that no service mounts, and is `None` if even one env file is missing.
 fn deployed_volumes(
     options: &SessionOptions,
     host: &HostDescription,

@@ -47,8 +47,8 @@ pub(super) async fn load_image_history(
     }
 }
 
-/// Records a successful deploy. Also stores the variables of a run that had nothing to do on this
-/// host, so that all hosts agree.
+/// Records a successful deploy in this host's history. Also stores the deploy's variables, even if
+/// nothing else changed on this host, so that all hosts have the same values.
 pub(super) fn record_success(
     upload: &Upload,
     compose_cache: &OutputCache,

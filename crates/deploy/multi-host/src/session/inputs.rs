@@ -26,7 +26,7 @@ use docker::DockerClient;
 
 use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
 
-/// Maximum number of entries of a mount that are read.
+/// Maximum number of files and directories that are read when inspecting one mount.
 const SCANNED_ENTRIES_MAX: usize = 10_000;
 /// A mount's contents are hashed only if it has at most this many files.
 const HASHED_FILES_MAX: usize = 100;
@@ -266,12 +266,12 @@ impl<'a> MountInspector<'a> {
         )
     }
 
-    /// Whether a file came from the checkout. One that the service may have written counts only if
-    /// it still has the uploaded content.
+    /// Whether a file on the host came from the checkout. If the service may have written to the
+    /// file, it counts only if it still has the uploaded content.
     fn is_from_checkout(&self, name: &str, may_be_written: bool) -> bool {
         let (old, new) = (&self.installed.record, &self.view.record.manifest);
-        // The host keeps files that the checkout lacks or excludes. They are not uploaded, so a new
-        // host would not get them.
+        // A file that the checkout lacks or excludes does not come from the checkout, even though
+        // the host keeps it. It is not uploaded, so a new host would not get it.
         if new.absent.iter().any(|absent| absent == name) || new.excludes(name) {
             return false;
         }

@@ -36,8 +36,8 @@ pub(super) struct LogFollowers {
     containers: Vec<Container>,
     /// The state of each container's log, by container ID.
     logs: BTreeMap<String, LogState>,
-    /// The IDs of the containers that have started or restarted, and need a new `docker logs`. That
-    /// command exits when the container stops.
+    /// The IDs of the containers that have started or restarted. Each needs a new `docker logs`
+    /// process, because that process exits when its container stops.
     restarted: BTreeSet<String>,
 }
 
@@ -189,7 +189,8 @@ impl LogFollowers {
             ),
             shows_times: self.selection.timestamps,
             printed_until,
-            // With `--tail 0`, a restart must not replay the earlier lines.
+            // If the flags skip old lines, as `--tail 0` does, start from the current time.
+            // Otherwise a container restart would replay the skipped lines.
             latest: printed_until.or_else(|| (!flags.is_empty()).then(Timestamp::now)),
         };
         Ok(Follower {

@@ -14,7 +14,8 @@ use crate::messages::{HostDescription, SessionOptions};
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
 pub trait MemberAgent: Cluster {
     async fn hostname(&self) -> Result<String, Error>;
-    /// Fills in the host's name, key and members. Waits briefly for an agent that has just started.
+    /// Fills in the host's name, whether it has a cluster key, and the cluster's members. Waits
+    /// briefly for an agent that has just started.
     async fn describe_membership(&self, host: &mut HostDescription) -> Result<(), Error>;
     async fn instances(&self) -> Result<Vec<Instance>, Error>;
     async fn homes(&self) -> Result<Homes, Error>;
@@ -31,8 +32,8 @@ pub trait MemberAgent: Cluster {
     /// Reports a deploy event after the deploy has begun. Errors are ignored, since the agent
     /// tolerates a lost event.
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
-    /// Reports the commit of a finished deploy, which is all that an agent with version 0.6.0
-    /// records.
+    /// Reports the commit of a finished deploy. An agent with version 0.6.0 records nothing else
+    /// about a deploy.
     async fn report_commit(&self, project: &str, commit: Option<&str>);
     /// Compares this host's services with their desired state.
     async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;

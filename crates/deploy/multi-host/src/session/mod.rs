@@ -71,7 +71,8 @@ struct SessionState {
     lock: Option<UnixDatagram>,
 }
 
-/// Handles requests until the connection closes. `opening` is the command's encoded argument.
+/// Handles requests until the connection closes. `encoded_options` is the argument of `sidecar
+/// session`.
 pub async fn run(
     encoded_options: &str,
     agent: impl MemberAgent,
@@ -110,7 +111,7 @@ pub async fn run(
         description,
         ..SessionState::default()
     };
-    // Any other frame is the rest of a failed stream, and ends the session.
+    // A frame that is not a message is left over from a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
         let response = match frame.into_message() {
             Ok(request) => state.handle_request(request, &machine, &inbox).await,

@@ -39,8 +39,8 @@ impl HostSnapshot {
     }
 }
 
-/// Summarises the properties of an instance that a stand-in depends on. Merely replacing the
-/// instance does not change them.
+/// Summarises those properties of a service instance that affect the service's stand-ins. The
+/// summary stays the same if the instance is merely replaced by an equivalent one.
 fn instance_summary(instance: &Instance) -> Option<String> {
     let Instance {
         name,

@@ -26,7 +26,8 @@ use crate::{
     transport::Frame,
 };
 
-/// The child's second response, after the build. Only `work` is sent on to the laptop.
+/// The second response of the preflight child process, which it sends after building the images.
+/// The session passes only `work` on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PrepareResponse {
     pub(super) work: PendingHostWork,

@@ -70,8 +70,10 @@ pub(super) fn replace_with_preview(
     Ok(mounts)
 }
 
-/// Rewrites the paths that lead into the view, where `root` is the project's directory. The files
-/// of secrets stay in the view, so that a build finds the new ones.
+/// Rewrites the paths in a Compose document that point into the scratch directory's mirror of the
+/// host's file system. Build paths are redirected to the uploaded files, and other paths to the
+/// host's real paths. `root` is the project directory in the mirror. The paths of secrets are left
+/// in the mirror, so that a build finds the newly uploaded secrets.
 fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let view = escaped(&scratch.join(VIEW_SUBDIRECTORY));

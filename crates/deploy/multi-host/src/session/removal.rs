@@ -64,8 +64,8 @@ impl ProjectRemoval {
         project: Project,
         volumes: VolumePolicy<'_>,
     ) -> Result<Self, Error> {
-        // The project label alone is not enough: it may be inherited from an image that Compose
-        // built.
+        // Do not select containers by the project label alone: an unrelated container may inherit
+        // that label from an image that Compose built.
         let described = inspect_containers(
             docker,
             &[
@@ -135,8 +135,9 @@ impl ProjectRemoval {
         Ok(removal)
     }
 
-    /// Keeps a container stopped instead of removing it, and warns about it. This applies even if
-    /// its volume is empty, since a server may first write to it on exit.
+    /// Marks a container to be stopped but not removed, and adds a warning about that. The
+    /// container is kept even if its volume is empty, since some servers write their data only when
+    /// they exit.
     fn keep_stopped(&mut self, container: &LocalContainer, record: &MountRecord) {
         let MountRecord {
             service,
@@ -225,7 +226,8 @@ impl ProjectRemoval {
                     .any(|mount| mount.source == *name && mount.is_anonymous()),
                 other_user: None,
             };
-            // A host may have thousands of volumes, and finding the users of one takes a request.
+            // Skip unrelated volumes early. A host may have thousands of volumes, and finding the
+            // containers that use one takes a Docker request.
             if decide_volume(&self.name, facts, files) == VolumeAction::Unrelated {
                 continue;
             }
@@ -294,7 +296,8 @@ impl ProjectRemoval {
             .await
     }
 
-    /// Keeps a stopped container down when Docker restarts. The next deploy restores its policy.
+    /// Changes a stopped container's restart policy so that it stays stopped when the Docker daemon
+    /// restarts. The next deploy restores the original policy.
     async fn suspend_restarts(&self, container: &LocalContainer) -> Result<(), Error> {
         let Some(policy) = container.restart_policy.without_restart_on_boot() else {
             return Ok(());

@@ -132,13 +132,14 @@ impl StorageProbe {
 
 impl Drop for StorageProbe {
     fn drop(&mut self) {
-        // A leftover empty file is harmless.
+        // Ignore failure, since a leftover empty file is harmless.
         let _ = fs::remove_file(&self.file);
     }
 }
 
-/// Streams an archive to stdout, and returns the checksum. The checksum is taken afterwards, so
-/// that it reveals writes during the copy.
+/// Streams a tar archive of `path` to stdout, and returns the checksum of the files. The checksum
+/// is computed after sending, so that a write during the copy causes a mismatch with the receiver's
+/// checksum.
 pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let mut tar = tar_command(path, ARCHIVE_ROOT_NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])

@@ -20,8 +20,8 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Maximum number of placeholder containers that reserve IP addresses for one step. Each costs a
-/// container start.
+/// Maximum number of placeholder containers, which occupy free IP addresses, in one deploy step.
+/// The number is limited because each one takes time to start.
 const PLACEHOLDER_CONTAINERS_MAX: usize = 32;
 
 impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
@@ -73,8 +73,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .any(|address| cached.contains(address))
     }
 
-    /// Returns how many containers must start so that the IP addresses that callers have cached
-    /// work again, without exceeding the service's replica count.
+    /// Returns how many new containers to start so that the service again has all the IP addresses
+    /// that callers may have cached. The count is capped so that the service does not exceed its
+    /// replica count.
     pub(super) fn vacant_cached_address_count(
         &self,
         name: &str,

@@ -69,7 +69,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         outcome
     }
 
-    /// Records the containers' IP addresses as temporary, except for their service's old addresses.
+    /// Records the containers' IP addresses as temporary ones. An address that the service already
+    /// had before the deploy is not recorded.
     pub(super) fn record_temporary_addresses(&self, containers: &[LocalContainer]) {
         for network in &mut self.changes_mut().shared_networks {
             let own = containers

@@ -19,7 +19,8 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Time for a container without a `healthcheck` to become healthy.
+/// How long a deploy waits for a container without a `healthcheck` to become healthy, if
+/// `--timeout` is not given.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a dependency on another host to become healthy. That host may still be
 /// pulling its images.
@@ -27,8 +28,8 @@ const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
 const SLOW_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Time by which Docker has run the first check of a `healthcheck` with a `start_period`. Its
-/// `start_interval` defaults to 5 s.
+/// The longest time that Docker takes to run the first check of a `healthcheck` with a
+/// `start_period`. It follows from Docker's default `start_interval` of 5 s.
 const FIRST_HEALTHCHECK_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// Which failures are tolerated while waiting for a container to become healthy.
@@ -117,8 +118,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             else {
                 return Ok(Some(present));
             };
-            // Extend the deadline while the `healthcheck` is starting: it has its own user-defined
-            // limit.
+            // Extend the deadline while Docker reports the container's health as `starting`. The
+            // user's `healthcheck` settings already limit that phase.
             if container.health == HealthState::Starting
                 && container.restarts == 0
                 && self.changes().options.timeout.is_none()
@@ -297,8 +298,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
     }
 
-    /// Whether the agent's health check must pass. Its default check probes the exposed ports,
-    /// which a worker may merely have inherited.
+    /// Whether a container must pass the agent's health check for the deploy to succeed. It need
+    /// not if it has neither a user-defined check nor a required port. The agent's default check
+    /// probes the exposed ports, which a worker may merely have inherited from its image.
     pub(super) fn must_pass_agent_check(&self, container: &LocalContainer) -> bool {
         self.release.has_user_health_check(container) || !self.required_ports(container).is_empty()
     }

@@ -73,8 +73,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
-                    // Record a likely worker as listening on no port now, because the deploy may
-                    // fail on another host before it checks this service. The agent corrects the
+                    // If the service looks like a background worker, record right away that it
+                    // listens on no port. The deploy may fail on another host before this service
+                    // is checked, and the record would then be missing. The agent corrects the
                     // record as soon as the container listens.
                     if self.release.plan.project.may_be_worker(name) {
                         self.release_record_mut()
@@ -146,9 +147,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Records a service's old containers as its predecessors, which a rollback restores. The
-    /// predecessors from an unfinished run are kept, unless other healthy containers have replaced
-    /// them.
+    /// Records a service's old containers as its predecessors: the containers that a rollback
+    /// restores. If an unfinished deploy has already recorded predecessors, those are kept, except
+    /// when other healthy containers have replaced them since.
     async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_outdated(container));
@@ -284,8 +285,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         ports.open = open;
     }
 
-    /// Cleans up the record after the last step. Any entries still pending belong to services that
-    /// left this host.
+    /// Removes the pending entries from the release record after the last step. Any entry that is
+    /// still pending then belongs to a service that left this host.
     pub(super) fn clear_pending_record_entries(&self) {
         if self
             .changes()

@@ -126,7 +126,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(new)
     }
 
-    /// Starts the containers of the release, and lets calls reach them once they have stayed
+    /// Starts the new containers of `services`, and lets calls reach them once they have stayed
     /// healthy.
     async fn start_and_verify(
         &self,
@@ -162,7 +162,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let new = self
             .with_traffic_held(services, before, Box::pin(proof))
             .await?;
-        // A killed run may have left an existing container drained.
+        // If an earlier deploy was killed, it may have left an existing container drained, so
+        // undrain those containers.
         for container in new
             .iter()
             .filter(|container| self.release.instance(container).is_some())
@@ -197,8 +198,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         )))
     }
 
-    /// Adds `count` containers of a version that already passed its checks, so they skip the watch
-    /// period.
+    /// Starts `count` more containers of a service. Their version has already passed its checks, so
+    /// they are not watched for the usual watch period.
     async fn scale_up(
         &self,
         name: &str,

@@ -55,9 +55,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Drains and stops containers, then snapshots the predecessors among them. A snapshot of a
-    /// running container could contain a stale PID file that blocks the restart. Fails if one of
-    /// the `successors` exits meanwhile.
+    /// Drains and stops `containers`, and then snapshots those that a rollback may need to restore.
+    /// Snapshots are taken after the stop, because a snapshot of a running container could contain
+    /// a stale PID file that blocks the restart. Fails if one of the `successors` (the new
+    /// containers) exits meanwhile.
     pub(super) async fn drain_and_stop(
         &self,
         containers: &[LocalContainer],
@@ -221,8 +222,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let has_old_address = |new: &LocalContainer| {
             *strategy == Strategy::ViaTemporary && self.has_cached_address(new)
         };
-        // New containers that do not conflict with the old ones keep serving until those are
-        // restored.
+        // Remove first only the new containers that conflict with the old ones. The other new
+        // containers keep serving until the old ones are restored.
         let (conflicting, beside): (Vec<_>, Vec<_>) = others.into_iter().partition(|new| {
             !starts_first || has_old_address(new) || conflicts_with_predecessors(new, &old)
         });
@@ -315,7 +316,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .collect()
     }
 
-    /// Puts predecessors back into service, whether they are drained, stopped or removed.
+    /// Puts old containers back into service in a rollback, whether they were drained, stopped or
+    /// removed.
     async fn restore_predecessors(&self, old: &[Predecessor]) -> Result<(), Error> {
         let (drained, stopped): (Vec<_>, Vec<_>) =
             old.iter().cloned().partition(Predecessor::is_running);
@@ -357,7 +359,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    /// Starts predecessors, and returns their containers.
+    /// Starts the stopped or removed old containers again in a rollback, and returns them.
     async fn restart_predecessors(
         &self,
         stopped: &[Predecessor],

@@ -21,22 +21,26 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Time for all hosts to confirm a route or a drain.
+/// How long to wait for all hosts to confirm that they have started or stopped routing to a
+/// container.
 const ROUTE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry while the agent is unreachable, as during a restart.
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// Drain timeout for connections to a service's last instance. It is short because they may be
-/// idle, and new connections wait meanwhile.
+/// How long a drain waits for open connections to close if no other instance can take over the
+/// service. The time is short because the connections may be idle, and new connections have to wait
+/// meanwhile.
 const LAST_INSTANCE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Drain timeout for HTTP responses that the last instance has begun. Event streams and WebSockets
-/// never finish.
+/// How long a drain waits for HTTP responses in progress if no other instance can take over the
+/// service. A limit is needed because event streams and WebSockets never finish.
 const LAST_INSTANCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum drain timeout for the last instance's pending requests. New requests wait at most 30 s,
-/// and the next container must also start within that time.
+/// The longest time that a drain waits for unanswered requests if no other instance can take over
+/// the service. New requests wait at most 30 s, which must cover both this drain and the start of
+/// the next container.
 const LAST_INSTANCE_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(20);
-/// The longest drain timeout for open calls that the agent accepts.
+/// The longest time that a drain may wait for open calls. The agent accepts no higher value.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// Extra lifetime of a drain. Drains expire on their own, since this command may be killed.
+/// Time added to the expected duration of a drain to get its expiry time. The agent ends a drain
+/// when it expires, in case this command is killed before it can do so.
 const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +88,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 .drain(&container.id, timeout, ROUTE_CONFIRMATION_TIMEOUT, idle)
         };
         let mut drain_result = match self.retry_agent_request(|| drain(idle)).await {
-            // The container is not an instance, so no host routes to it.
+            // The agent does not know the container as a service instance, so no host routes to it
+            // and there is nothing to drain.
             Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
@@ -177,8 +182,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(outcome)
     }
 
-    /// Like [`RolloutTask::with_traffic_held`], but keeps withholding traffic after `task`
-    /// succeeds, for the next step.
+    /// Runs `task` while withholding traffic from the instances that it starts. Unlike
+    /// [`RolloutTask::with_traffic_held`], this does not release the traffic when `task` succeeds,
+    /// but leaves that to the next step.
     pub(super) async fn hold_traffic_during_and_after<T>(
         &self,
         services: &[&str],
@@ -225,8 +231,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .collect()
     }
 
-    /// Whether the container is announced to the cluster. One started by plain Compose is not, even
-    /// if its successor will be.
+    /// Whether the agent announces the container to the cluster. A container that plain Compose
+    /// started is not announced, even if the container that replaces it will be.
     pub(super) fn is_announced_instance(&self, container: &LocalContainer) -> bool {
         container.has_labels && self.release.is_announced(&container.service)
     }
@@ -279,8 +285,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             ));
             return Err(Error::new(Exit::Unrouted, problem));
         }
-        // Continue even if some members cannot confirm routes, as those that run the Go
-        // implementation of Sidecar cannot.
+        // Continue even if some members are unable to confirm routes. Members that run Go Sidecar
+        // never confirm them.
         if matches!(
             waited.outcome,
             WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
@@ -340,7 +346,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         outcome
     }
 
-    /// Acquires the deploy lock. Waits without a timeout while another host holds it, as for a job.
+    /// Acquires a service's deploy lock. While another host holds the lock, this waits without a
+    /// timeout, just as a job waits for its lock.
     async fn await_lock(&self, name: &str) -> Result<(), Error> {
         let mut deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let granted = async || {
@@ -429,7 +436,8 @@ async fn with_lease_renewal<T>(
     tokio::join!(work, renewals).0
 }
 
-/// Treats "not found" as success: the agent has no such drain or hold to end.
+/// Treats a "not found" error as success. That error means that the drain or traffic hold which the
+/// caller wants to end does not exist.
 fn ignore_not_found(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(()),

@@ -22,8 +22,9 @@ use crate::{
 
 /// Maximum interval between queries to all hosts for their call counts.
 const STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
-/// How much higher than the old instances' error rate a new instance's must be to fail the deploy.
-/// A service may already be failing, and the deploy that fixes it must pass.
+/// The amount by which a new instance's error rate must exceed that of the old instances to fail
+/// the deploy. The limit is relative to the old instances because a service may already be failing,
+/// and the deploy that fixes it must pass.
 const ERROR_RATE_MARGIN: f64 = 0.25;
 
 /// Call counts of the watched containers so far.
@@ -34,8 +35,9 @@ struct CallTally {
 }
 
 impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
-    /// Watches the containers' error rate for half of the watch period, unless they listen on no
-    /// port. If errors occur, waits longer for enough calls to decide.
+    /// Watches the containers' error rate for half of the watch period. Containers that listen on
+    /// no port are skipped. If some calls fail but there are too few to judge, the watch is
+    /// extended to collect more.
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_on_no_port(container));

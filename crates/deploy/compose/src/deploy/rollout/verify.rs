@@ -127,15 +127,16 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    /// Reports the failed run to the agent, adds the other failed services to `error`, and shows
-    /// their logs. In a stage only the report is sent, because `sidecar up` does the rest.
+    /// Reports the failed deploy to the agent, adds any other failed services to `error`, and shows
+    /// their logs. In a stage of `sidecar up`, this only reports to the agent, because `up` does
+    /// the rest.
     pub(super) async fn report_failure(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;
         }
         let project = &self.release.project.name;
-        // Without this event, the agent would not recognise a `docker compose down` after a failed
-        // first deploy.
+        // Report the failure. Without this event, the agent would not recognise a `docker compose
+        // down` that follows a failed first deploy.
         let is_noted = self
             .agent
             .report_event(project, &DeployEvent::Failed)
