@@ -250,7 +250,7 @@ impl fmt::Debug for QueryResponder {
 }
 
 impl QueryResponder {
-    /// Registers the handler for queries of type `Q`. `answer` is called on blocking threads, and
+    /// Registers the handler for queries of type `Q`. `handler` is called on blocking threads, and
     /// returns `None` to send no response.
     pub fn add_handler<Q: PeerQuery>(
         &self,

@@ -31,7 +31,7 @@ const FIRST_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 /// shortest suspicion timeout.
 const PEER_RESTART_WAIT_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
-/// Time allowed for finishing an exchange that a peer has started.
+/// Time allowed for the remaining records to arrive after a peer has started a state exchange.
 const EXCHANGE_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 /// Readiness condition that is pending until the first join was attempted.
@@ -44,8 +44,9 @@ const DATA_HOMES_CONDITION: &str = "homes of data";
 /// Readiness condition that is pending until the ports that stopped containers publish are known.
 pub(crate) const PUBLISHED_PORTS_CONDITION: &str = "published ports";
 
-/// Returns the pending condition if this host has not yet synced the homes table (which host holds
-/// each service's data) with the members. Until then it could route callers to outdated data.
+/// Returns the readiness condition to report while this host has not yet synced the homes table
+/// (which host holds each service's data) with the members. Without that sync, the host could route
+/// callers to outdated data.
 pub(crate) fn pending_homes_condition(
     host: &LocalHost,
     catalog: &Snapshot,

@@ -23,7 +23,8 @@ pub struct ClusterStatus {
     pub seeds: Vec<SeedStatus>,
     /// Result of the test in which peers connect back to this host's gossip address.
     pub reachability: Reachability,
-    /// Instances of this host that pass its own check but refuse connections from other hosts.
+    /// Instances on this host that pass their local health check but refuse connections from other
+    /// hosts.
     pub unreachable_instances: Vec<UnreachableInstance>,
     /// Peers that respond over TCP but not over UDP.
     pub udp_closed: Vec<ClosedPath>,
@@ -42,7 +43,7 @@ pub struct UnreachablePeer {
     pub reason: String,
 }
 
-/// A peer that cannot exchange gossip by UDP.
+/// A peer with which this host cannot exchange gossip over UDP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClosedPath {
     /// Name of the peer.
@@ -67,7 +68,7 @@ pub struct SeedStatus {
     pub refuses: bool,
     /// The reason of the latest failure; `None` when the latest attempt succeeded.
     pub reason: Option<String>,
-    /// The remedy for the failure.
+    /// Suggested fix for the latest failure.
     pub remedy: Option<String>,
 }
 
@@ -81,7 +82,7 @@ pub struct Reachability {
     pub peers: Vec<String>,
     /// The connection error that a peer reported; `None` unless this host is unreachable.
     pub reason: Option<String>,
-    /// The remedy; `None` unless unreachable.
+    /// Suggested fix; `None` unless this host is unreachable.
     pub remedy: Option<String>,
     /// The reason and remedy as a problem. For a reachable host, the problem names the peers that
     /// cannot connect to it.
@@ -113,6 +114,6 @@ pub struct UnreachableInstance {
     pub endpoint: SocketAddr,
     /// The peer that tried to connect.
     pub peer: String,
-    /// The peer's error.
+    /// The connection error that the peer reported.
     pub reason: String,
 }

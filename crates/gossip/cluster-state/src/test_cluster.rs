@@ -185,7 +185,8 @@ impl TestCluster {
         self.in_transit.retain(|(to, _)| *to != number);
     }
 
-    /// A host meets all others again, and exchanges states with `through`.
+    /// Makes `host` and all other hosts members of each other's cluster again. `host` then
+    /// exchanges states with `through`.
     pub(super) fn rejoin(&mut self, host: usize, through: usize) {
         for peer in (0..self.hosts.len()).filter(|peer| *peer != host) {
             self.introduce_hosts(host, peer);
@@ -277,7 +278,7 @@ impl TestCluster {
         }
     }
 
-    /// The other hosts declare a host dead, without its knowledge.
+    /// Makes all other hosts declare `host` dead, without telling `host`.
     pub(super) fn declare_dead(&mut self, host: usize) {
         for other in 0..self.hosts.len() {
             if other != host && self.hosts[other].members.remove(&host) {

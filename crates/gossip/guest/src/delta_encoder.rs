@@ -95,7 +95,8 @@ impl DeltaEncoder {
 
     fn add_records(&self, update: &mut Update, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
-            // Filter both sides: a static instance may keep its ID but change its name.
+            // Filter the old and the new record separately, because a static instance may keep its
+            // ID while its service name changes.
             let before = difference
                 .before
                 .filter(|record| self.allows_record(record));

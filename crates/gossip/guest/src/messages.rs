@@ -14,7 +14,7 @@ use traffic::GuestCalls;
 /// Time between two reports of an idle guest. A report and its reply take about 270 bytes with
 /// their packets.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(4);
-/// Timeout for a message that may contain all records.
+/// Timeout for transferring an update, which may contain all service records.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
 pub(crate) const REPORTED_SERVICES_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(crate) struct Update {
     /// Names of the hosts that are no longer members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) former_members: Vec<String>,
-    /// All dead hosts that had an instance for the guest.
+    /// All dead hosts that ran an instance which the guest may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead: Option<Vec<DepartedHost>>,
     /// The dead hosts that may still return within the grace period.

@@ -1,4 +1,5 @@
-//! The state that a guest has received, and the snapshot made of it. Pure.
+//! A guest's copy of the cluster state that it has received, and the catalog snapshot built from
+//! that copy. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -113,8 +114,8 @@ impl ClusterMirror {
         own.any(|(_, record)| !record.is_tombstone())
     }
 
-    /// Builds a snapshot with this `version`. `entrance` returns the tunnel address for the
-    /// instances of a host.
+    /// Builds a catalog snapshot with this `version`. `tunnel_address_of` returns the address
+    /// through which the guest tunnels to a given host's instances.
     pub(crate) fn snapshot(
         &self,
         version: u64,
@@ -122,8 +123,8 @@ impl ClusterMirror {
         now: Instant,
     ) -> Snapshot {
         let name = &self.welcome.name;
-        // If a host has the same name as the guest, use a different name here. Otherwise that
-        // host's instances would count as local.
+        // If a cluster host has the same name as the guest, give the guest a different name in the
+        // snapshot. Otherwise that host's instances would count as local to the guest.
         let own_name = match self.has_instance_on(name) {
             true => format!("{name} (guest)"),
             false => name.clone(),

@@ -68,7 +68,7 @@ impl FromStr for PortForward {
     }
 }
 
-/// Port of a service, as a guest serves it.
+/// A service's port, and the local port on which a guest offers it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct GuestPort {
     /// Name of the service.
@@ -89,7 +89,7 @@ pub struct GuestPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PortState {
-    /// Clients reach an instance.
+    /// The local port is open, and its clients reach an instance of the service.
     Served,
     /// The command line does not request this port.
     Unasked,
@@ -99,7 +99,7 @@ pub enum PortState {
     Missing,
     /// The invitation does not allow the service.
     Forbidden,
-    /// The service has several ports, and the command line gives them one local port.
+    /// The service has several ports, but the command line gives only one local port for them.
     Ambiguous,
     /// Another process or service is using the local port.
     Taken,
@@ -117,7 +117,7 @@ impl PortState {
     }
 }
 
-/// `shop/db:5432`, `dns:53/udp`, or `mail`.
+/// Formats the port as `shop/db:5432`, `dns:53/udp`, or just `mail` if the port number is unknown.
 impl fmt::Display for GuestPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.service)?;
@@ -384,7 +384,8 @@ impl<'a> LocalPorts<'a> {
         }
     }
 
-    /// Assigns a local port to `port`, unless another service's port has it.
+    /// Assigns the local port `local` to the service port `port`, and adds its route. If `local` is
+    /// already assigned to another service port, marks `port` as taken instead.
     fn claim_local_port(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
         let claim = (port.service.clone(), port.port);
         let holder = self.holders.entry(local).or_insert_with(|| claim.clone());

@@ -42,7 +42,7 @@ pub(crate) struct GuestConnection {
     pub(crate) member: String,
     /// Address at which the guest reached the member, which may differ from the advertised one.
     pub(crate) address: SocketAddr,
-    /// The guest's address in that connection.
+    /// The guest's own (source) IP address on this connection.
     pub(crate) source: IpAddr,
     /// How long the three round trips of connection setup took.
     pub(crate) setup_time: Duration,
@@ -109,7 +109,8 @@ impl MemberSearch {
         })
     }
 
-    /// Tries the seeds and the known members until one accepts. Reports the wait as a problem.
+    /// Tries the seeds and the known members until one of them accepts the guest. Reports a problem
+    /// while none does.
     ///
     /// # Errors
     /// If the invitation has ended.
@@ -240,7 +241,8 @@ enum ProbeResult {
     Unreachable(Instant),
 }
 
-/// Probes of the hosts that have instances, for the duration of one connection to a member.
+/// Probes that test which of the hosts with instances the guest can reach directly. The results
+/// last for one connection to a member.
 #[derive(Debug, Default)]
 pub(crate) struct HostProbes {
     /// Probe results, by `host:port`.
@@ -286,8 +288,8 @@ impl HostProbes {
         Some(has_found)
     }
 
-    /// Returns the address of a host if the guest reaches it there, and the host still serves
-    /// guests.
+    /// Returns the gossip address of the host `name` if a probe has reached that host directly, and
+    /// the host still serves guests.
     pub(crate) fn direct_address(&self, mirror: &ClusterMirror, name: &str) -> Option<SocketAddr> {
         let host = mirror.guest_serving_member(name)?;
         let reach = self.results.get(&address_of(host.addr).authority())?;

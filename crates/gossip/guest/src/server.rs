@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// Maximum number of connections. Further guests turn to other members.
+/// Maximum number of guest connections on one member. Further guests connect to other members.
 const CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most the agent's file descriptor limit divided by this number.
 const FD_LIMIT_SHARE_DIVISOR: usize = 4;
@@ -34,7 +34,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a report after which a guest counts as gone. It includes [`TRANSFER_TIMEOUT`],
 /// because the guest may be busy receiving all records.
 const IDLE_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
-/// Maximum length of a report.
+/// Maximum size of a guest's heartbeat or traffic report, in bytes.
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// Serves guests on a member: sends them catalog updates and receives their traffic reports.
@@ -120,7 +120,8 @@ impl GuestServer {
         });
         let (mut is_reply_due, mut heard) = (false, Instant::now());
         loop {
-            // This also runs after each report, so the invitation's expiry needs no timer.
+            // The guest is authorised again after each of its periodic reports, so no timer is
+            // needed to notice that its invitation has expired.
             if let Err(rejection) = self.authorize(connection.peer) {
                 return Ok(rejection);
             }

@@ -86,8 +86,8 @@ impl GuestOutputs {
     }
 }
 
-/// A routes version number, and the status that the guest would have with those routes if all ports
-/// could be opened.
+/// The guest's intended status, paired with the version of the routes that it is based on. The
+/// intended status assumes that the proxy can open all local ports.
 pub(crate) type VersionedGuestStatus = Option<(u64, GuestStatus)>;
 
 /// Derives a guest's routes, views and status from the cluster state that it has received, and
@@ -277,7 +277,7 @@ impl StatusReader {
         Some(status)
     }
 
-    /// Waits for a change that the proxy has applied, and returns the status then.
+    /// Waits until the proxy has applied a change, and returns the guest's new status.
     pub async fn next(&mut self) -> GuestStatus {
         loop {
             tokio::select! {

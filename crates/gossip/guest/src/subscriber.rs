@@ -28,7 +28,7 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
 const SUSPEND_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
-/// Timeout for a reply, on top of the time that connection setup took.
+/// Timeout for the member's reply to a report. The time that connection setup took is added to it.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Keeps a guest's state up to date by following one member at a time.
@@ -51,7 +51,8 @@ pub struct Subscriber {
 enum DisconnectReason {
     /// The member closed the connection, or its agent stopped.
     Member(ConnectError),
-    /// The guest's own network may have failed, for the given reason. That affects the tunnels too.
+    /// The guest's own network may have failed, for the given reason. Such a failure would also
+    /// affect the guest's tunnels.
     Network(&'static str),
 }
 
@@ -106,7 +107,8 @@ impl Subscriber {
                 Err(rejection) => return rejection,
             };
             // After a network failure, recheck the tunnels only once a member is reachable again.
-            // Until then, the guest's old address might have come back with its connections intact.
+            // Rechecking earlier could drop tunnels needlessly, since the guest's old address might
+            // come back with its connections intact.
             if std::mem::take(&mut must_recheck_tunnels) {
                 self.tunnels.recheck_connections();
             }
@@ -216,7 +218,8 @@ fn check_rejection(mut update: Update) -> Result<Update, DisconnectReason> {
     }
 }
 
-/// Checks that the connection can still work. `looked` is the time of the previous check.
+/// Fails if the machine has slept, its network has changed, or the member has not answered a report
+/// in time. `last_check` is the time of the previous call.
 fn check_connection(
     connection: &GuestConnection,
     reporting: &ReportState,

@@ -75,9 +75,9 @@ pub fn respond(
     }
 }
 
-/// Returns the details of the last failed check of a local instance. If its latest check passed, or
-/// none has run since the agent restarted, the details come from the history instead. The history
-/// has only the first failure of each series.
+/// Returns the details of the last failed check of a local instance. If the latest check passed, or
+/// no check has run since the agent restarted, the details come from the history instead. The
+/// history records only the first of several consecutive failures.
 fn last_failure(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,

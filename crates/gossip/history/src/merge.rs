@@ -14,11 +14,12 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Event, EventKind};
 
-/// Agents notice the loss of a host at different times. Observations within this window count as
-/// one event, unless the same agent notices it twice.
+/// Observations of the loss of a host that fall within this window count as one event, since agents
+/// notice a loss at different times. If one agent observes the loss twice, its second observation
+/// starts a new event.
 const HOST_EVENT_MERGE_WINDOW: Duration = Duration::from_secs(60);
 
-/// An event of the cluster.
+/// An event in the cluster's history, merged from the observations of all agents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "HistoryEvent")]
 pub struct ClusterEvent {
@@ -90,9 +91,9 @@ pub fn merge(
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
     if service.is_some() {
-        // Keep only the events of hosts that have an instance event of the service. Use the raw
-        // reports for this, which also contain the events derived from the loss of a host: often
-        // nothing else has happened to the instance.
+        // Keep a host's events only if the host also has an instance event of the service. Check
+        // this in the unmerged reports, which still contain the instance events caused by the loss
+        // of a host. Those are often an instance's only events.
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance_id().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
@@ -104,7 +105,7 @@ pub fn merge(
 }
 
 impl ClusterEvent {
-    /// Merges one agent's observation of this event into it.
+    /// Merges one agent's observation into this cluster-wide event.
     fn add(&mut self, event: &Event, reached: Option<EventPropagation>) {
         self.event.at = self.event.at.min(event.at);
         if let EventKind::Instance {
@@ -140,7 +141,7 @@ impl ClusterEvent {
 /// Times of the first observation of each change of a host's state.
 type HostChangeTimes = HashMap<(String, u8), Vec<Timestamp>>;
 
-/// Groups the observations of the same change of a host's state.
+/// Returns when each change of a host's state was first observed by any agent.
 fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
     let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
@@ -156,8 +157,8 @@ fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
     changes.collect()
 }
 
-/// Groups the observations of one kind of state change into events, and returns the first time of
-/// each.
+/// Takes the agents' observations of one host entering one state, and groups them into events.
+/// Returns the time of each event's first observation.
 fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     observed.sort_unstable();
     let mut firsts: Vec<Timestamp> = Vec::new();
@@ -174,8 +175,9 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
     firsts
 }
 
-/// Returns the identity of an event, and the time until its observer knew it, in microseconds. For
-/// a host's state, that time counts from the first observation.
+/// Returns the key under which observations of this event are merged, and how long the observer
+/// took to learn of the event, in microseconds. For a change of a host's state, that delay counts
+/// from the first observation by any agent.
 fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
         EventKind::Instance {

@@ -18,7 +18,7 @@ use tracing::info;
 
 use crate::{Event, History, HostState, file};
 
-/// Delay before a write, to collect events.
+/// Delay before the history file is written, so that one write covers several events.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// The task that records instance and member changes in the history, and writes them to disk.

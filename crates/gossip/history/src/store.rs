@@ -44,8 +44,8 @@ impl History {
         journal.expire(|event| event.at < now.minus(EVENT_RETENTION));
     }
 
-    /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service,
-    /// only its events and those of hosts.
+    /// Returns at most `events_max` of the newest events since `since`, oldest first. If `service`
+    /// is given, instance events of other services are left out.
     pub(super) fn events(
         &self,
         service: Option<&str>,
@@ -84,9 +84,9 @@ impl History {
             let recorded =
                 self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
             if recorded != Some(service.status) {
-                // Report an instance that was last recorded as a tombstone as new. Other agents
-                // derive its return from the return of its host, but this agent only sees a new
-                // record.
+                // If the instance was last recorded as a tombstone, report it as new. Agents that
+                // kept running attribute its return to the return of its host, but this agent only
+                // sees a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
                 let event = Event::for_instance(
                     service,

@@ -98,8 +98,9 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
             return false;
         };
         let enrolled = trust.roster.hosts.get(&fingerprint);
-        // Hosts with the same key pair share one roster entry, which has only one of their names.
-        // So a member also counts as known if the entry names another member with its key.
+        // Hosts that share a key pair also share one roster entry, which holds only one of their
+        // names. So a member also counts as known if the entry names another member that has the
+        // same key.
         let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
         let is_known =
             enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));
@@ -196,8 +197,9 @@ async fn spread_urgent_updates(store: &Arc<KeyStore>) {
     }
 }
 
-/// Rotates a key that an expelled host still has, if no other agent is doing so. This happens when
-/// the coordinating agent has stopped, or the sides of a partition have expelled different hosts.
+/// Rotates the gossip key if an expelled host still has it and no other agent is rotating it. That
+/// happens if the agent that coordinated the expulsion has stopped, or if the sides of a partition
+/// have expelled different hosts.
 async fn complete_expulsions(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     while trust_rx
@@ -206,7 +208,7 @@ async fn complete_expulsions(store: &Arc<KeyStore>) {
         .is_ok()
     {
         let document = store.key_document();
-        // Randomised, so that usually only one agent takes over.
+        // Randomise the deadline, so that usually only one agent takes over the stalled expulsion.
         let deadline =
             Instant::now() + EXPULSION_STALL_TIMEOUT.mul_f64(1.0 + rand::random::<f64>());
         let step = trust_rx.wait_for(|trust| trust.document != document);

@@ -257,8 +257,8 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
     can_save.then_some(()).ok_or(CommandError::NotStored)
 }
 
-/// Expels the host or guest with the name or fingerprint `subject`, and rotates the key for a host.
-/// If the host is already expelled, only completes the rotation.
+/// Expels the host or guest whose name or fingerprint is `subject`. Expelling a host also rotates
+/// the gossip key. If the host is already expelled, only the rotation is completed.
 ///
 /// # Errors
 /// If the host is unknown, or a member does not support expulsions.
@@ -377,8 +377,8 @@ struct UnreachedHosts {
     absent: BTreeSet<String>,
 }
 
-/// Collects the rosters of all members before an expulsion. This is needed because only hosts in
-/// this agent's roster stay trusted afterwards.
+/// Collects the rosters of all members before an expulsion. Without this, hosts that only other
+/// members know would be locked out, because only hosts in this agent's roster stay trusted.
 async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
@@ -436,8 +436,8 @@ struct ExpelTarget {
 }
 
 impl ExpelTarget {
-    /// Looks up a host. A name matches every installation that has used it; a fingerprint matches
-    /// only one.
+    /// Looks up a host by name or fingerprint. A name matches every key pair that has been used
+    /// under that name, for example before a reinstall. A fingerprint matches only one key pair.
     fn find(
         subject: &str,
         roster: &Roster,
@@ -456,7 +456,8 @@ impl ExpelTarget {
         };
         let named = hosts.iter().filter(|(_, name)| *name == subject);
         let named = BTreeSet::from_iter(named.map(|(key, _)| *key));
-        // A host that last ran an older version has no host key, so `named` may be empty.
+        // `named` may be empty for a known host, because a host that last ran an older version has
+        // no host key.
         if !named.is_empty() || absent.contains(subject) {
             return Some(target(subject, named, false));
         }
@@ -526,8 +527,8 @@ async fn record_expulsion(
         .await
 }
 
-/// Returns the offline hosts that get the new key when they return. Offline hosts that are not in
-/// the roster stay in the report, marked as locked out.
+/// Returns the hosts in the roster that have not confirmed the new key, and get it when they
+/// return. Offline hosts that are not in the roster stay in `report`, marked as locked out.
 fn classify_absent_hosts(roster: &Roster, report: &mut KeyChangeOutcome) -> BTreeSet<String> {
     let problems = &mut report.problems;
     problems

@@ -149,7 +149,8 @@ impl KeyStore {
     /// # Errors
     /// If the guest is unknown, expired or revoked, or this host is not a cluster member.
     pub fn authorize_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Rejection> {
-        // An expelled host gets no updates, so it would not know if the guest was revoked.
+        // An expelled host must not serve guests. It gets no roster updates, so it would not know
+        // if the guest was revoked.
         self.require_membership()
             .map_err(|_| Rejection::NotServing)?;
         self.trust_state()

@@ -22,8 +22,8 @@ use super::token::JoinToken;
 
 /// Component name under which problems are reported.
 const PROBLEM_CATEGORY: &str = "keys";
-/// Suggested fix for an unusable key file. It offers no command, because generating a new key would
-/// cut the host off.
+/// Suggested fix for an unusable key file. It comes without a command to run, because a newly
+/// generated key would cut the host off from its cluster.
 const COPY_KEY_FILE_HINT: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
 
 /// Source of gossip keys.

@@ -1,5 +1,6 @@
-//! Reports problems with the gossip keys. Most are half-finished key changes: everything works in
-//! that state, so nothing else would reveal that a leaked key still admits hosts.
+//! Reports problems with the gossip keys. Most are half-finished key changes. The cluster works
+//! normally in that state, so without a report nobody would notice that a leaked key still admits
+//! hosts.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -166,8 +167,8 @@ fn compromised_key_problem(trust: &TrustState) -> Option<Problem> {
     })
 }
 
-/// Returns the problem to report while an old key stays valid, because the operator has not
-/// finished the rotation.
+/// Returns the problem to report while a former primary key is still valid because the operator has
+/// not finished the key rotation.
 fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
     document.has_old_keys().then(|| {
         Problem::warning("keys", "an old key is still valid")

@@ -161,8 +161,8 @@ impl Invitation {
     }
 }
 
-/// For each of two rosters being merged, whether its host list can be trusted. That is the case if
-/// it already had all of the other roster's expulsions.
+/// For each of two rosters being merged, whether its host list can be trusted. A host list is
+/// trusted if its roster already contained all of the other roster's expulsions.
 #[derive(Clone, Copy)]
 struct HostListTrust {
     ours: bool,
@@ -183,7 +183,7 @@ impl Roster {
             .collect()
     }
 
-    /// Whether a host of this name was expelled, and no other has taken the name.
+    /// Whether a host with this name was expelled, and no other host has taken the name since.
     pub fn is_expelled_name(&self, name: &str) -> bool {
         let mut expulsions = self.expulsions.values();
         expulsions.any(|expulsion| expulsion.host == name) && !self.has_host_named(name)
@@ -274,8 +274,8 @@ impl Roster {
 
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
-        // Compute this before merging the expulsions. Afterwards it is no longer visible which side
-        // had missed one.
+        // Compute the trust before merging the expulsions. After the merge, there is no way to tell
+        // which roster had missed an expulsion.
         let host_list_trust = HostListTrust {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
@@ -302,8 +302,8 @@ impl Roster {
 
     fn merge_invitations(&mut self, theirs: BTreeMap<Id, Invitation>) {
         for (id, invitation) in theirs {
-            // Uses and cancellations only accumulate, so an old copy cannot open an invitation
-            // again.
+            // Merge by only adding uses and cancellations, so that an outdated copy cannot reopen
+            // an invitation.
             let (admitted, is_cancelled) = (invitation.admitted.clone(), invitation.is_cancelled);
             let own = self.invitations.entry(id).or_insert(invitation);
             own.admitted.extend(admitted);
@@ -327,9 +327,9 @@ impl Roster {
         theirs: BTreeMap<Fingerprint, EnrolledHost>,
         host_list_trust: HostListTrust,
     ) {
-        // An agent that missed an expulsion kept enrolling anyone with the old key. So a host that
-        // only that agent lists is kept only if a valid invitation admitted it. A legitimate host
-        // that is dropped here enrols again once it proves that it has a newer key.
+        // An agent that missed an expulsion has kept enrolling any host that had the old key. So if
+        // only that agent lists a host, keep the host only if a valid invitation admitted it. A
+        // legitimate host that is dropped here enrols again once it proves that it has a newer key.
         let invited = self.validly_invited_hosts();
         self.hosts.retain(|host, _| {
             host_list_trust.ours || theirs.contains_key(host) || invited.contains(host)

@@ -24,7 +24,8 @@ use sys::lock;
 use super::frames::Frame;
 
 /// How long the session waits for input before it gives up. A laptop that goes to sleep does not
-/// close its connection, and must not keep other runs waiting for the lock.
+/// close its connection, so without this timeout its session would keep other runs waiting for the
+/// lock.
 const INPUT_TIMEOUT: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,

@@ -278,8 +278,9 @@ impl SshConnection {
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
         while !self.stderr_printer.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
-            // Restart the timeout while the printing thread is busy, which the held lock shows.
-            // Printing can take arbitrarily long if the output goes to a pager.
+            // Restart the timeout while the printing thread is busy, which is the case while it
+            // holds the `login_lines` mutex. Printing can take arbitrarily long if the output goes
+            // to a pager.
             if self.login_lines.try_lock().is_err() {
                 last_print = Instant::now();
             }

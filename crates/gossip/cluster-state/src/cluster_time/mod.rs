@@ -105,7 +105,7 @@ pub struct ClusterClock {
     peers: BTreeMap<String, ClockSample>,
     /// Correction added to this host's wall clock.
     correction: Nanos,
-    /// When the clocks were first seen to disagree, while too few are known to tell which is wrong.
+    /// Since when the known clocks have disagreed while being too few to tell which one is wrong.
     disputed_since: Option<Duration>,
     /// This host's wall-clock time at the zero point of the monotonic clock, as of the last
     /// comparison with peers' clocks.
@@ -143,8 +143,8 @@ impl MonotonicClock {
 }
 
 impl ClusterClock {
-    /// Sets the total time that the machine has been suspended since the start: the monotonic clock
-    /// does not include it.
+    /// Sets the total time that the machine has been suspended since the agent started. The caller
+    /// must supply this because `Instant` does not advance during a suspend.
     pub fn set_suspended_total(&mut self, total: Duration) {
         self.monotonic.suspended = self.monotonic.suspended.max(total);
     }
@@ -190,8 +190,9 @@ impl ClusterClock {
             .is_some_and(|since| self.monotonic.last < since + QUORUM_TIMEOUT)
     }
 
-    /// Whether this host's clock is being corrected, or two peers' clocks differ by at least the
-    /// tolerance. Each further clock may then change the cluster's time.
+    /// Whether this host's clock is being corrected, or two peers' clocks differ by at least
+    /// [`CLOCK_OFFSET_TOLERANCE`]. In either case, learning another peer's clock may change the
+    /// cluster's time.
     pub fn clocks_disagree(&self) -> bool {
         let clocks = || self.peers.values().map(|sample| sample.wall_at_zero);
         let spread = clocks().max().zip(clocks().min());
@@ -260,7 +261,8 @@ impl ClusterClock {
         }
     }
 
-    /// Updates the correction from the known clocks. `own` is this host's clock.
+    /// Recomputes the correction of this host's clock from the peers' clocks. `own` is this host's
+    /// uncorrected wall-clock time at the zero point of the monotonic clock.
     fn update_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
             // No peer clocks are known, so keep the last correction. Drop it only if this host's
@@ -314,7 +316,7 @@ fn whole_seconds(nanos: Nanos) -> i64 {
     i64::try_from(nanos / 1_000_000_000).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Formats seconds in a suitable unit.
+/// Formats a duration, given in seconds, in a unit that suits its size.
 pub fn humanize_seconds(seconds: u64) -> String {
     const UNITS: [(u64, &str); 4] = [
         (365 * 86_400, "years"),

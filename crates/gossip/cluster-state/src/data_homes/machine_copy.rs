@@ -26,9 +26,9 @@ use tokio::{
 
 use crate::peer_query::{self, QueryTopic};
 
-/// How long a host at a new address keeps checking whether it is a clone of a machine at its former
-/// address. If that machine returns even later, it more likely has the outdated data, as after a
-/// restore from a backup.
+/// How long a host that starts at a new address keeps looking for its original at the former
+/// address. A machine that appears there even later is probably the one with outdated data, for
+/// example because this host was restored from a backup.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const COPY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);

@@ -155,8 +155,8 @@ impl HomeManager {
         }
     }
 
-    /// Runs one step of a state machine. Publishes the result while holding the lock, so that an
-    /// older table is never published after a newer one.
+    /// Runs `step` on the homes table, and publishes the resulting table. The mutex is held while
+    /// publishing, so that an older table is never published after a newer one.
     fn step_and_publish<T>(&self, step: impl FnOnce(&mut HomesTable, &HomesContext) -> T) -> T {
         let mut table = lock(&self.table);
         let result = step(&mut table, &self.current_context());

@@ -13,7 +13,8 @@ use sys::backoff::Backoff;
 
 /// Backoff between sync rounds; reset on every change.
 const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
-/// Maximum delay between rounds on a detached host, since no member can notify it of a change.
+/// Maximum delay between sync rounds on a detached host. Such a host must poll often, because no
+/// member can notify it of a change.
 const DETACHED_SYNC_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Number of peers to sync with in a round after startup or a change. Other rounds use
 /// [`PEERS_PER_ROUTINE_ROUND`].
@@ -59,8 +60,8 @@ impl SyncSchedule {
     }
 
     /// Records the current members. A new member triggers a sync round, because it may be returning
-    /// from a partition. In a large cluster only a few agents query that member. That is enough: to
-    /// the returning host all members are new, so it starts a round itself.
+    /// from a partition. In a large cluster, only a few agents query the new member. That is
+    /// enough, because the returning host sees all members as new and so starts a round itself.
     pub(super) fn update_members(&mut self, peers: Vec<Member>, rng: &mut Pcg64Mcg, now: Instant) {
         let current = BTreeSet::from_iter(peers.into_iter().map(|member| member.name));
         let new = BTreeSet::from_iter(current.difference(&self.known).cloned());

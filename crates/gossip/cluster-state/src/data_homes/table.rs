@@ -79,8 +79,8 @@ impl HomesTable {
         &self.homes
     }
 
-    /// Returns the contents to write to the file on the host at `address`, or `None` if `stored` is
-    /// up to date or there are no homes.
+    /// Returns the new contents of the homes file, with `address` as this host's address. Returns
+    /// `None` if `stored` is up to date or the table is empty.
     pub fn pending_write(
         &self,
         stored: &StoredHomes,
@@ -108,8 +108,8 @@ impl HomesTable {
         HomesResponse { homes }
     }
 
-    /// Returns the table to share with peers. A host that comes from another cluster shares an
-    /// empty one until it has received theirs.
+    /// Returns the table to share with peers. A host that has moved here from another cluster
+    /// shares an empty table until it has received its new peers' table.
     pub(super) fn table_to_share(&self, context: &HomesContext) -> Arc<Homes> {
         if self.origin.cluster == context.cluster_id() {
             self.homes.clone()
@@ -118,7 +118,8 @@ impl HomesTable {
         }
     }
 
-    /// Merges a peer's table, or adopts it if this host comes from another cluster.
+    /// Merges a peer's table into the local one. If this host has moved here from another cluster,
+    /// the peer's table replaces the local one instead.
     pub(super) fn merge_peer_table(&mut self, theirs: &Homes, context: &HomesContext) {
         let (mut homes, cluster) = (Homes::clone(&self.homes), context.cluster_id());
         if self.origin.cluster == cluster {
@@ -170,8 +171,8 @@ impl HomesTable {
         self.record_missing_homes(context);
     }
 
-    /// Records a decision unless the table is full, which is reported as a problem elsewhere. A
-    /// service that is already in the table always fits.
+    /// Records `host` as the home of `service`. Does nothing if the table is full; other code
+    /// reports a full table as a problem. A service that is already in the table always fits.
     fn record_unless_full(
         &mut self,
         service: String,

@@ -1,5 +1,5 @@
-//! Departed hosts on disk, so that a restart of the agents does not hide a dead host and its
-//! services.
+//! Stores the departed hosts on disk, so that a dead host and its services are still listed after
+//! the agents restart.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -36,8 +36,9 @@ pub fn load(
     retain_known_members(stored.unwrap_or_default(), &members.lost_members(), now)
 }
 
-/// Keeps only the departed hosts that are also in the stored member list. That list is discarded
-/// when this host may have moved to another cluster.
+/// Keeps only the departed hosts that are also in the stored member list, and adds the failed
+/// members that have no entry. The member list is discarded when this host may have moved to
+/// another cluster, so the old cluster's departed hosts are then dropped too.
 fn retain_known_members(
     mut stored: Vec<DepartedHost>,
     members: &[LostMember],

@@ -34,16 +34,18 @@ use crate::{
     writer::{WriterCommand, now},
 };
 
-/// Delay after a change, so that further changes are batched and peers notice the same death.
+/// Delay between a change and the next comparison with a peer. It batches further changes, and
+/// gives peers time to notice the death too.
 const SYNC_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
 const PEER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long after startup the members known to the previous agent have to reappear before they
-/// count as dead.
+/// Time after startup within which the members known to the previous agent must reappear. After
+/// that, they count as dead.
 const MEMBER_REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
-/// Average number of agents that query a dead host's predecessor (the member before it in name
-/// order, which probed it most often). More queries would exhaust the predecessor's connections.
+/// Average number of agents that ask a dead host's predecessor about the death. The predecessor is
+/// the member before the dead host in name order, and has probed that host most often. More queries
+/// would exhaust the predecessor's connections.
 const PREDECESSOR_QUERIES_PER_DEATH: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
@@ -82,7 +84,7 @@ impl Departures {
         }
     }
 
-    /// Responds to another agent's query with the entries that it lacks.
+    /// Responds to another agent's query with the departed hosts that the agent does not know yet.
     pub fn respond(
         &self,
         DeparturesQuery { mut departed }: DeparturesQuery,
@@ -343,11 +345,12 @@ fn entries_newer_than(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<Depar
         .collect()
 }
 
-/// Chooses the peer to query. `agents` must be sorted by name.
+/// Chooses the peer to compare the list of departed hosts with. `agents` must be sorted by name.
 ///
-/// After a death, this is the dead host's predecessor by name: each member probes its successor
-/// once a second, and all others much less often in a large cluster. Otherwise an agent that has
-/// been running longer than this one is preferred.
+/// After a death, a limited number of agents choose the dead host's predecessor by name. The
+/// predecessor knows best when the host last responded: each member probes its successor once a
+/// second, and all other members much less often in a large cluster. In all other cases, an agent
+/// that has been running longer than this one is preferred.
 fn choose_peer(
     mut agents: Vec<Member>,
     new_death: Option<&String>,

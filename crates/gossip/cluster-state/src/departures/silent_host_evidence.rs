@@ -21,7 +21,7 @@ use crate::{departures::Departures, writer::WriterCommand};
 
 /// Minimum interval between probes, and the connect timeout for the gossip port.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of hosts to probe. For the others, the full grace period applies.
+/// Maximum number of dead hosts to probe. Any further dead hosts get the full grace period.
 const PROBED_HOSTS_MAX: usize = 64;
 
 /// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.

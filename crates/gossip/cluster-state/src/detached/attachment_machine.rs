@@ -5,18 +5,18 @@
 //! |---|---|---|
 //! | any | all reports of a round are successes | member |
 //! | any | some reports are successes | partly reachable |
-//! | member, partly reachable | no report is a success | doubtful |
-//! | doubtful | another round fails; rounds must fail for [`OUTAGE_BEFORE_DETACH_MIN`] if a peer has ever reached this address | detached |
-//! | partly reachable, doubtful | no member can be asked | member |
-//! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reachable |
-//! | detached | it gets its first instance, and pings used to arrive | doubtful |
+//! | member, partly reachable | no report is a success | seems unreachable |
+//! | seems unreachable | another round fails; rounds must fail for [`OUTAGE_BEFORE_DETACH_MIN`] if a peer has ever reached this address | detached |
+//! | partly reachable, seems unreachable | no member can be asked | member |
+//! | seems unreachable, detached | a lost member reports a success, see [`super::path_search`] | partly reachable |
+//! | detached | it gets its first instance, and pings used to arrive | seems unreachable |
 //! | detached | the catalog is stale, and a host connects or [`STALE_CATALOG_TIME_MAX`] passes | member |
 //! | detached | no member can test it, and a backoff of [`REJOIN_BACKOFF`] has passed | member |
 //!
 //! A host detaches only on positive evidence: peers that it can reach report that they cannot
 //! connect back. A partition or an overloaded host yields no report at all. One successful test
 //! outweighs all failures, unless that path [carries no
-//! service](AttachmentMachine::is_useless_path).
+//! service](AttachmentMachine::path_carries_no_service).
 //!
 //! The fault may affect only one port, and detaching would then withdraw services that work.
 //! Therefore a host with instances detaches only if no gossip ping reaches it either. In that case
@@ -46,7 +46,8 @@ use crate::{
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const UNREACHABLE_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between rounds of reachability tests while all tests succeed. After a failure,
-/// [`TEST_RETRY_INTERVAL`] applies. Polling is needed because no event signals recovery.
+/// [`TEST_RETRY_INTERVAL`] applies. The tests must be repeated on a timer because no event signals
+/// that a network path works again.
 const TEST_ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked for a reachability test after a change or a failure. A routine round asks
@@ -56,11 +57,11 @@ const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
-/// How long a detached host's catalog may be stale, because no member responds, before the host
-/// rejoins gossip.
+/// If no member responds to a detached host, its catalog goes stale. After this long with a stale
+/// catalog, the host rejoins gossip.
 const STALE_CATALOG_TIME_MAX: Duration = Duration::from_secs(60);
-/// Backoff between trial attempts to rejoin gossip while no member can test this host. The members
-/// log each failed attempt.
+/// Backoff between attempts to rejoin gossip while no member can test whether this host is
+/// reachable. The members log each failed attempt.
 const REJOIN_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// Maximum number of peers remembered as having reached this host.
@@ -86,9 +87,10 @@ pub enum Action {
 /// Why a reachability test was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TestPurpose {
-    /// Part of the round with this number, whose reports are evaluated together.
+    /// The test belongs to the round with this number. The reports of one round are evaluated
+    /// together.
     Round(usize),
-    /// Part of a search for a path to lost members. Only a success has an effect.
+    /// The test belongs to a search for a network path to lost members. A failed test is ignored.
     Search,
 }
 
@@ -184,7 +186,8 @@ impl AttachmentMachine {
         }
     }
 
-    /// Handles a new observation, and starts the tests that are due.
+    /// Takes in the current gossip and catalog state, and starts the reachability tests that are
+    /// due.
     pub fn handle_timeout(&mut self, context: AttachmentContext, now: Instant) {
         let was_contacted = context.counts.exchanges != self.context.counts.exchanges;
         self.update_context(context, now);
@@ -264,7 +267,8 @@ impl AttachmentMachine {
         self.actions.push_back(Action::Join(peer.address));
     }
 
-    /// Changes the attachment without a round, and drops the results of the rounds so far.
+    /// Sets the attachment state directly, without a round of reachability tests, and discards the
+    /// results of earlier rounds.
     fn reset_to(&mut self, attachment: Attachment, now: Instant) {
         self.round = None;
         self.tested = None;
@@ -397,8 +401,8 @@ impl AttachmentMachine {
         };
     }
 
-    /// Whether `reports` confirm the last result: a peer reaches the gossip address, and it reports
-    /// unreachable instances if and only if the stored reports do.
+    /// Whether `reports` confirm the result of the last round. They do if a peer reaches the gossip
+    /// address and agrees with the stored reports on whether any instance is unreachable.
     fn reports_match_last_result(&self, reports: &ReportsByPeer) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
@@ -410,7 +414,8 @@ impl AttachmentMachine {
         reports.any(|report| !report.instances.is_empty())
     }
 
-    /// Replaces the stored reports with the relevant reports of a round.
+    /// Replaces the stored reachability reports with the relevant reports of the round that has
+    /// just ended.
     fn record_reports(&mut self, reports: ReportsByPeer) {
         let is_one_way = self
             .context
@@ -418,9 +423,9 @@ impl AttachmentMachine {
             .indicate_one_way_path(&self.counts_at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
-            // Missing pings count towards detaching only if some member can test this host, and so
-            // detect when the fault ends. Go Sidecars cannot, and they also send no pings for a
-            // while after an address change.
+            // Treat missing pings as a reason to detach only if some member can test this host,
+            // since only a test detects when the fault ends. Go Sidecars cannot run tests. They
+            // also send no pings for a while after an address change.
             let is_testable = !self.reports.is_empty() && self.context.has_tester_when_detached();
             self.is_one_way = is_one_way && is_testable;
         }
@@ -452,9 +457,12 @@ impl AttachmentMachine {
     }
 
     /// Whether a peer's successful test should be ignored because the path carries no service
-    /// traffic. This applies if neither the peer nor this host has instances, while a host that
-    /// does have instances has never reached this one. Without this rule, laptops behind one NAT
-    /// would reach each other and so stay in a cluster that declares them dead over and over.
+    /// traffic.
+    ///
+    /// The test is ignored if neither the peer nor this host has instances, and some third host
+    /// that does have instances has never reached this host. Without this rule, laptops behind one
+    /// NAT would reach each other, and so would stay in a cluster that declares them dead over and
+    /// over.
     fn path_carries_no_service(&self, peer: &str, report: &ReachReport) -> bool {
         let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
             !report.is_success()
@@ -467,7 +475,8 @@ impl AttachmentMachine {
             && self.reports.iter().any(is_beyond_nat)
     }
 
-    /// Returns the state that follows from the recorded reports.
+    /// Returns the attachment state that follows from the stored reachability reports. `has_asked`
+    /// tells whether the last round asked any peer.
     fn next_attachment(&self, has_asked: bool, now: Instant) -> Attachment {
         let has_success = self.reports.values().any(ReachReport::is_success);
         let has_failure = !self.reports.values().all(ReachReport::is_success);

@@ -28,8 +28,8 @@ use crate::{
 /// Maximum time that a long-poll request is held. A follower notices an unresponsive member soon
 /// after this, and an idle request costs about 1 kB including its connection.
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of held requests. Further requests get an immediate response, and their hosts
-/// poll every [`LONG_POLL_TIMEOUT`].
+/// Maximum number of long-poll requests that wait for a change at one time. Further requests get an
+/// immediate response, and their senders poll every [`LONG_POLL_TIMEOUT`].
 const PENDING_LONG_POLLS_MAX: usize = 128;
 /// Number of recently served catalog snapshots that are kept, to compute the changes for followers
 /// that have one of them.
@@ -149,9 +149,9 @@ fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosit
     }
 }
 
-/// Adds `current` to the served snapshots, and returns the one that a follower at `position` has.
-/// Any snapshot with the same digest root will do, as the follower may have got its records from
-/// another member.
+/// Adds `current` to the recently served snapshots, and returns the snapshot that a follower at
+/// `position` already has. Any snapshot with a matching digest root will do, since the follower may
+/// have got its records from another member.
 fn find_base_snapshot(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,

@@ -40,15 +40,16 @@ use crate::{
     writer::{WriterCommand, now, suspend::time_since_boot},
 };
 
-/// Extra time allowed for a reply on top of the long-poll timeout. This timeout is the only way to
-/// notice an unresponsive member, or a NAT that has dropped the connection.
+/// Extra time allowed for a reply, on top of the long-poll timeout. Only by timing out does this
+/// host notice an unresponsive member, or a NAT that has dropped the connection.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
 const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
-/// Interval of requests for the whole state: half of Go Sidecar's default exchange interval, so
-/// that the refresh of a record arrives before the record expires.
+/// Interval between polls of a member that can only send its whole state. It is half of Go
+/// Sidecar's default exchange interval, so that a record's refresh arrives before the record
+/// expires.
 const FULL_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
 /// permanently, because of per-host instance limits or wrong clocks.
@@ -64,7 +65,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 /// Longest sleep before rechecking the clock, because timers stop during a suspend.
 const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps the catalog of this host current while others cannot reach it.
+/// Keeps this host's catalog up to date by polling a member while other hosts cannot connect to
+/// this host.
 pub struct Follower {
     /// This host's gossip handle.
     pub gossip: Handle,
@@ -78,7 +80,8 @@ pub struct Follower {
     pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
     /// Sends the fetched records to the catalog writer.
     pub commands_tx: mpsc::Sender<WriterCommand>,
-    /// Source of newer gossip keys, which no member can push to this host.
+    /// Fetches newer gossip keys. This host must fetch them itself, because no member can connect
+    /// to it.
     pub keys: Option<Box<dyn KeyRenewal>>,
     /// Publishes whether the catalog is current.
     pub is_current_tx: watch::Sender<bool>,
@@ -95,14 +98,14 @@ impl fmt::Debug for Follower {
 struct FollowedMember {
     address: SocketAddr,
     protocol: FetchProtocol,
-    /// Position in the member's change feed. Has no version until the first reply, so that the
-    /// first request is not held.
+    /// This host's position in the member's change feed. The position has no version until the
+    /// first reply, so that the member answers the first request immediately.
     position: FeedPosition,
     /// The member's key change counter ([`FeedPosition::keys`]) when this host last fetched the
     /// gossip keys from it.
     keys_fetched: Option<u64>,
-    /// Consecutive replies after which the catalogs differed. One is normal: the member table may
-    /// be ahead of the records.
+    /// Number of consecutive replies after which this host's catalog differed from the member's. A
+    /// single mismatch is normal, because the member table may be ahead of the records.
     mismatches: u32,
 }
 
@@ -127,7 +130,8 @@ impl Follower {
         *self.attachment_rx.borrow() == Attachment::Detached
     }
 
-    /// Returns the digest root of a member that has the same records as this host.
+    /// Returns the root hash that a member's catalog digest would have if that member had the same
+    /// records as this host.
     fn expected_digest_root(&self) -> u64 {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
@@ -200,10 +204,11 @@ impl Follower {
         let state = self.fetch_with_timeout(source).await?;
         let is_whole = source.apply_reply(&state)?;
         let is_same = self.merge(state).await;
-        // Decide whether this reply extends the time for which the catalog counts as up to date. A
-        // stale catalog needs matching hashes, or a reply with all records. A full reply is enough
-        // even if the hashes differ, since they may differ permanently. An up-to-date catalog
-        // accepts any reply, as most differences disappear with the next one.
+        // Decide whether this reply extends the time for which the catalog counts as up to date. If
+        // the catalog is stale, the hashes must match or the reply must contain all records. A full
+        // reply is enough even if the hashes differ, since they may differ permanently. If the
+        // catalog is already up to date, any reply counts, because most differences disappear with
+        // the next reply.
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.catalog_fresh_until(asked_at);
             *lock(current_until) = until;
@@ -337,8 +342,8 @@ impl FollowedMember {
         }
     }
 
-    /// Returns the time since boot until which the catalog counts as up to date after a reply. It
-    /// leaves enough time for the next request to fail and for another member to respond.
+    /// Returns until when the catalog counts as up to date after a reply, as a time since boot. The
+    /// deadline leaves enough time for the next request to fail and for another member to respond.
     fn catalog_fresh_until(&self, asked_at: Duration) -> Duration {
         // Estimate when the member produced the reply. The time is capped, because a long transfer
         // or a suspend before the merge would make old content look new.
@@ -346,8 +351,8 @@ impl FollowedMember {
         answered + self.idle_reply_interval() + REPLY_TIMEOUT + FAILOVER_GRACE
     }
 
-    /// Makes the next request ask for all records if the catalogs have differed twice in a row, but
-    /// not before `repair_from`.
+    /// Makes the next request ask for all records if the two catalogs have differed twice in a row.
+    /// Does nothing before the time `resync_not_before`.
     fn request_full_resync_if_due(&mut self, is_same: bool, resync_not_before: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && time_since_boot() >= *resync_not_before {

@@ -28,7 +28,7 @@ pub struct AttachmentContext {
     pub lost: Vec<LostMember>,
     /// Gossip probe counters.
     pub counts: ProbeCounts,
-    /// Whether the catalog is current.
+    /// Whether this host's catalog is up to date, through gossip or through polling a member.
     pub is_current: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct ProbeCounts {
     pub acks: u64,
     /// Pings that this host has answered.
     pub pings: u64,
-    /// Suspect or dead reports about this host that it has refuted.
+    /// Number of times this host has refuted a gossip message that called it suspect or dead.
     pub refutations: u64,
     /// State exchanges and queries that this host has responded to.
     pub exchanges: u64,
@@ -70,8 +70,10 @@ impl AttachmentContext {
     }
 
     /// Whether a report is about this host's current address, and comes from the peer that was
-    /// asked. The address of a dead or departed member may have been reassigned, or that member may
-    /// have moved to another cluster.
+    /// asked.
+    ///
+    /// The sender is checked only if the peer is not a member. The address of a dead or departed
+    /// member may have been reassigned, or that member may have moved to another cluster.
     pub(super) fn is_report_valid(&self, peer: &Peer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &ReachTester| {
             let own = ReachTester::from_catalog(&self.catalog, &self.members);
@@ -81,8 +83,9 @@ impl AttachmentContext {
             && (self.is_member(&peer.name) || report.tester.as_ref().is_some_and(is_same_host))
     }
 
-    /// Whether a lost member ran other software, which would mistake a query for corrupt records.
-    /// The catalog may not know of the loss yet.
+    /// Whether the lost member `name` ran software other than this agent. Such software would
+    /// mistake a query for corrupt records. The catalog's member list is checked too, because the
+    /// catalog may not list the member as departed yet.
     pub(super) fn ran_other_software(&self, name: &str) -> bool {
         let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
         kind.is_some_and(|kind| kind != MemberKind::Ours)
@@ -94,8 +97,9 @@ impl AttachmentContext {
         self.members.binary_search_by(by_name).is_ok()
     }
 
-    /// Returns the members that can test this host, starting with its successor by name, so that
-    /// requests are spread evenly.
+    /// Returns the members that can test whether this host is reachable. The list starts with the
+    /// member that follows this host in name order, so that test requests are spread evenly over
+    /// the cluster.
     pub(super) fn reachability_testers(&self, is_detached: bool) -> impl Iterator<Item = Peer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
@@ -118,8 +122,9 @@ impl AttachmentContext {
 }
 
 impl ProbeCounts {
-    /// Whether, since `earlier`, members have acked this host's probes and suspected it, while none
-    /// of their pings has arrived.
+    /// Whether the counters show that the network works in only one direction. That is the case if,
+    /// since `earlier`, members have acked this host's probes and have suspected this host of being
+    /// down, but none of their pings has arrived.
     pub(super) fn indicate_one_way_path(&self, earlier: &Self) -> bool {
         self.pings == earlier.pings
             && self.acks >= earlier.acks + ONE_WAY_PATH_ACKS_MIN

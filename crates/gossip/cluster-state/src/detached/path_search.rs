@@ -20,12 +20,13 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub(super) struct PathSearch {
     last: Option<Instant>,
-    /// Position of the next host to ask.
+    /// Index of the next host to ask, in the list of hosts that the search cycles through.
     next: usize,
 }
 
 impl PathSearch {
-    /// Returns the hosts to ask now. `is_reached` tells whether all asked members reach this host.
+    /// Returns the hosts to ask for a reachability test now, and advances the schedule.
+    /// `is_reached` tells whether all members that were asked can connect to this host.
     pub(super) fn peers_due(
         &mut self,
         context: &AttachmentContext,
@@ -66,7 +67,7 @@ impl PathSearch {
     }
 }
 
-/// Returns the time between searches; `None` if this host has no reason for one.
+/// Returns the time between path searches, or `None` if this host has no reason to search.
 fn search_interval(context: &AttachmentContext, is_reached: bool) -> Option<Duration> {
     let is_alone = context.members.len() == 1;
     if is_alone || !context.is_current || !is_reached && context.has_instances() {

@@ -41,7 +41,7 @@ pub struct ReachProber {
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Publishes the reachability results.
     pub status_tx: watch::Sender<ClusterStatus>,
-    /// Publishes the attachment state derived from the results.
+    /// Publishes the attachment state that follows from the reachability tests.
     pub attachment_tx: watch::Sender<Attachment>,
     /// Publishes the members that cannot connect to this host.
     pub unreaching_tx: watch::Sender<Vec<SocketAddr>>,

@@ -62,7 +62,7 @@ pub struct SourceSelector {
     attempts: u32,
     /// The largest member list that the current source has reported.
     known: Vec<SourceCandidate>,
-    /// A member that the last source lost contact with; it is tried next.
+    /// A member that the previous source had lost contact with. This host polls that member next.
     next_source: Option<SourceCandidate>,
 }
 
@@ -106,7 +106,8 @@ impl SourceSelector {
         Some(chosen)
     }
 
-    /// Handles the member list after a reply from `source`. Returns whether to keep following it.
+    /// Takes in the member list after a reply from `source`. Returns whether to keep polling
+    /// `source`.
     pub fn should_keep_source(
         &mut self,
         source: SourceCandidate,

@@ -35,11 +35,11 @@ const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durat
 /// Maximum number of times the two steps of an undrain (`Unknown`, then `Alive`) are announced. If
 /// a peer still reports `Draining` after that, lost messages are not the cause.
 const UNDRAIN_ROUNDS_MAX: u8 = 6;
-/// A drain from a previous run ends if its instance is not found within this time: the Docker
-/// daemon may start long after the agent.
+/// A drain restored from a previous run ends if discovery does not find its instance within this
+/// time. The timeout is long because the Docker daemon may start long after the agent.
 const RESTORED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time after startup for peers or NTP to correct the clock. Until then, a stored drain that
-/// appears long expired is kept.
+/// Time allowed after startup for peers or NTP to correct this host's clock. During this time, a
+/// drain restored from disk is kept even if it appears to have expired long ago.
 const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of a drain's end time against the wall clock. A timer alone is
 /// not enough, because the monotonic clock stops during a suspend.
@@ -77,7 +77,8 @@ pub struct HostDrain {
 }
 
 impl HostDrain {
-    /// Returns the reminder for an operator who has forgotten the drain.
+    /// Builds the problem that reports this host as drained, in case the operator has forgotten the
+    /// drain.
     pub(super) fn reminder_problem(self) -> Problem {
         let end = match self.until {
             Some(time) => format_timestamp_millis(time),
@@ -207,7 +208,8 @@ impl Drains {
         drains.collect()
     }
 
-    /// Whether this instance has a drain of its own.
+    /// Whether this instance is drained individually, as opposed to through the drain of the whole
+    /// host.
     pub(super) fn has_drain(&self, key: &InstanceKey) -> bool {
         self.active.contains_key(key)
     }
@@ -306,8 +308,8 @@ impl Drains {
         entry.is_some_and(|entry| entry.step_until.is_some())
     }
 
-    /// Ends expired drains. Returns them, and the instances that are due for the second undrain
-    /// step.
+    /// Ends expired drains. Returns two lists: the instances whose drain has just ended, and the
+    /// instances that are due for the second undrain step (`Alive`).
     pub(super) fn take_due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
@@ -342,7 +344,8 @@ impl Drains {
     }
 
     /// Shifts drain end times after a clock jump, so that a ten-minute drain still lasts ten
-    /// minutes. Restored end times are unchanged, as they are not based on that clock.
+    /// minutes. End times restored from disk are not shifted, because they are based on the
+    /// previous agent's clock.
     pub(super) fn handle_clock_jump(&mut self, moved: ClockOffset) {
         for drain in self.active.values_mut().chain(&mut self.host) {
             if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {

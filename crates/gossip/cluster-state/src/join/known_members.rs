@@ -57,8 +57,8 @@ struct MembersFile {
     /// `members`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     left: BTreeMap<String, MemberEntry>,
-    /// Name and address of the host that wrote the file. Earlier versions store neither this nor
-    /// the identities.
+    /// Name and address of the host that wrote the file. Files from earlier versions have neither
+    /// this field nor `identities`.
     #[serde(default)]
     host: Option<(String, IpAddr)>,
     /// The cluster identity for each recent seed list, newest first.
@@ -97,7 +97,7 @@ fn hash_seeds(seeds: &[String]) -> u32 {
 pub struct KnownMembers {
     name: String,
     written: MembersFile,
-    /// Whether this host has the name and the address that wrote the file.
+    /// Whether this host has the same name and address as the host that wrote the file.
     pub is_same_host: bool,
     /// Members from before a change of the seeds, see [`memberlist::Config::outsiders`].
     pub outsiders: Vec<SocketAddr>,
@@ -230,8 +230,8 @@ impl KnownMembers {
             if self.update(&members, gossip.lost_members().await) {
                 state.save_json(MEMBERS_FILE, &self.written).await;
             }
-            // The next agent must know the cluster ID and whether there are peers, so changes to
-            // these are urgent.
+            // Write the file without delay if the cluster ID changes, or if this host gains its
+            // first peer or loses its last. The next agent must know both facts.
             let urgent_facts = |members: &[Member]| {
                 (
                     member_meta::cluster_id_of(&self.name, members),
@@ -261,7 +261,8 @@ impl KnownMembers {
             lost.into_iter().partition(|member| member.has_left);
         let entries = |lost: Vec<LostMember>, before: &BTreeMap<String, MemberEntry>| {
             let entries = lost.into_iter().take(MEMBERS_MAX).map(|lost| {
-                // Keep the stored time: a recomputed one could differ by a second each time.
+                // Keep the stored failure time. Recomputing it could give a result that differs by
+                // a second each time.
                 let before = before.get(&lost.name).and_then(|member| member.failed);
                 let time = |since| before.unwrap_or_else(|| now.saturating_sub(since).as_secs());
                 let entry = MemberEntry {

@@ -50,8 +50,8 @@ pub trait KeyRenewal: Send + Sync {
     /// failed renewal then gives a reason for each seed.
     fn is_renewal_needed(&self) -> bool;
 
-    /// Whether this host was expelled. The key store already reports that, which explains why the
-    /// host is alone.
+    /// Whether this host was expelled. If so, the joiner does not report that the host is alone,
+    /// because the key store already reports the expulsion.
     fn is_expelled(&self) -> bool;
 
     /// Asks these seeds for the current gossip keys.
@@ -113,7 +113,7 @@ impl AddressAliases {
         self.0.insert(address, names.collect());
     }
 
-    /// Whether the agent behind an address is a member. `false` also if that is uncertain.
+    /// Whether the agent at `address` is a member. Returns `false` if that is uncertain.
     fn is_member(&self, address: SocketAddr, members: &[Member]) -> bool {
         let is_alive = |name: &String| members.iter().any(|member| member.name == *name);
         members.iter().any(|member| member.addr == address)
@@ -162,8 +162,9 @@ impl Joiner {
         }
     }
 
-    /// Joins these seeds. If they reject this host because its keys are old, it renews them and
-    /// tries again. Returns the number of joined seeds, and the errors of the others.
+    /// Joins these seeds. If they reject this host because its gossip keys are outdated, renews the
+    /// keys and tries again. Returns the number of joined seeds, and the error for each remaining
+    /// seed.
     async fn join(&self, seeds: &[SocketAddr]) -> (usize, Vec<(SocketAddr, SeedError)>) {
         let keys = self.key_renewal.as_ref();
         let mut outcome = JoinOutcome::default();
@@ -269,8 +270,8 @@ impl Joiner {
         self.own = BTreeMap::into_values(own).collect();
         self.own
             .retain(|own| addresses.values().all(|seed| seed != own));
-        // One address of a seed is enough: the others may belong to networks that this host is not
-        // in.
+        // A seed counts as joined if any one of its addresses works. Its other addresses may belong
+        // to networks that this host is not in.
         let mut reached = BTreeSet::new();
         if self.has_attempted {
             let members = self.gossip.members();
@@ -311,7 +312,8 @@ impl Joiner {
         complete
     }
 
-    /// Whether this host has no address at which these seeds could reach it.
+    /// Whether this host advertises a loopback address although it listens on all interfaces and
+    /// one of the `seeds` is on another machine. That seed could not connect back.
     fn lacks_address_for_seeds(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
         let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own_address(*seed);
         self.advertise_rx.borrow().is_loopback()
@@ -323,8 +325,9 @@ impl Joiner {
         self.seeds.list.iter().all(|seed| self.own.contains(seed))
     }
 
-    /// Publishes each seed's status and problem. Once one seed is joined, the others' problems
-    /// become warnings. This host counts as a joined seed only if it has peers.
+    /// Publishes each seed's status, and reports its problem. Once any seed is joined, the problems
+    /// of the remaining seeds are downgraded to warnings. A seed that is this host itself counts as
+    /// joined only if this host has peers.
     async fn publish_status(&mut self) {
         let has_lost_members = !self.gossip.lost_members().await.is_empty();
         let seeds = self.seeds.list.iter().map(|seed| {

@@ -46,8 +46,8 @@ pub struct GrantTable {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Lock {
     holder: String,
-    /// The holder's gossip address. Stored because, after a restart, gossip does not know a host
-    /// whose agent is down.
+    /// The holder's gossip address. It is stored because, after this agent restarts, gossip knows
+    /// no address for a holder whose agent is down.
     address: SocketAddr,
     /// Seconds since the last renewal. Counted in ticks rather than read from a clock, so that no
     /// lock expires while this agent is down or suspended.
@@ -81,8 +81,8 @@ impl GrantTable {
         Some(GrantorResponse { holder })
     }
 
-    /// Number of locks. A lock never changes holder in a single step, so every change that must be
-    /// stored changes this number.
+    /// Returns the number of granted locks. Callers compare it to detect changes that must be
+    /// stored. That works because a lock never passes to another holder in a single step.
     pub(super) fn len(&self) -> usize {
         self.locks.len()
     }

@@ -92,8 +92,9 @@ impl Grantor {
         }
     }
 
-    /// Runs the pending actions: stores changes, and returns the probes to run. Only a timeout
-    /// produces probes. Blocks.
+    /// Runs the state machine's pending actions: stores the lock table if it has changed, and
+    /// returns the holders to probe. Only [`GrantorMachine::handle_timeout`] produces probes.
+    /// Blocks.
     fn run_actions(&self, granting: &mut GrantorMachine) -> Vec<(String, SocketAddr)> {
         let mut probes = Vec::new();
         while let Some(action) = granting.poll() {

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use routes::View;
 
-/// Number of members, the first in name order, that are asked for every lock. With three, at least
-/// one of them still knows a lock after two members have joined or failed.
+/// Number of members that are asked for every lock; these are the first members in name order. With
+/// three, at least one of them still knows about a lock after two members have joined or failed.
 const COMMON_GRANTOR_COUNT: usize = 3;
 
 /// The hosts to ask for one lock, sorted by name. All hosts ask in this order, which prevents
@@ -30,7 +30,8 @@ pub(super) enum GrantorRole {
     /// The host must respond. The common grantors have this role if there is no [`Self::Home`]
     /// grantor.
     Required,
-    /// The host need not respond, but a rejection from it counts.
+    /// The lock can be acquired without a response from this grantor. If the grantor does respond
+    /// and names another holder, the attempt fails.
     Optional,
 }
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use discovery::docker::jobs::Job;
 
-/// How long Compose has to start a job after the grant. It normally needs a second, unless it was
-/// cancelled.
+/// How long Compose has to start a job after its lock was granted. Compose normally starts the job
+/// within a second; the timeout covers a Compose command that was cancelled.
 pub(super) const JOB_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a deploy lock lasts without a renewal, for example after `sidecar deploy` was killed.
 const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);

@@ -44,8 +44,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
 /// How often jobs that are not running are checked for the risk of running on two hosts at once.
 const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// How long after startup an agent leaves the previous agent's locks alone, as their jobs may be
-/// about to start.
+/// How long a starting agent waits before it takes over the previous agent's locks. The jobs that
+/// those locks protect may be about to start.
 const LOCK_TAKEOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of API requests that may be queued, across all locks.
 const QUEUED_REQUESTS_MAX: usize = 256;
@@ -161,7 +161,7 @@ impl HolderMachine {
         self.begin_due_rounds(context);
     }
 
-    /// Begins the rounds that are due.
+    /// Scans the job containers and begins the locks' rounds, where these are due.
     pub fn handle_timeout(&mut self, context: &LockContext) {
         if self.next_scan().is_some_and(|due| due <= context.now) {
             self.scan_jobs(context);
@@ -233,8 +233,8 @@ impl HolderMachine {
             .push_back(Action::ReportOverlaps(overlaps.collect()));
     }
 
-    /// Assumes that the previous agent left a lock for each job, so that the locks of exited jobs
-    /// are released.
+    /// Takes over the locks that the previous agent may have held. Assumes that there is one for
+    /// every job on this host, so that the locks of jobs that have exited get released.
     fn inherit_locks(&mut self, context: &LockContext) {
         self.inherit_at = None;
         for (name, job) in &context.jobs.by_name {
@@ -377,8 +377,8 @@ impl JobLock {
         self.stage = LockRoundStage::Taking(grantors);
     }
 
-    /// Handles a grantor's response. `rival` is the holder that it reports, if that is another
-    /// host.
+    /// Handles a grantor's response. `other_holder` is the lock's holder according to that grantor,
+    /// if the holder is another host.
     fn handle_response(
         &mut self,
         grantor: &str,
@@ -463,8 +463,8 @@ impl JobLock {
                 self.demand.grant_deploy_lock(context.now);
             } else {
                 info!(job, "this host has the lock of a job");
-                // `seen` was captured before this grant, so it cannot already include the job start
-                // that the grant allows.
+                // `context` was captured before this grant, so it cannot already include the job
+                // start that the grant allows.
                 self.demand.record_grant(&context.job(job), context.now);
             }
         }

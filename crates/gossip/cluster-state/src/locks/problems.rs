@@ -72,7 +72,8 @@ pub(super) fn waiting_for_lock_problem(
         Some(_) => problem
             .because("that host left the cluster while holding the lock")
             .fix("wait until the lock expires"),
-        // No agent has seen the holder die, so `members --forget` would not work.
+        // No agent has seen the holder die, so do not suggest `members --forget`, which would not
+        // work.
         None if !members.contains_key(holder) => {
             problem.because(HOLDER_AGENT_DOWN_TEXT).fix(format!(
                 "start the agent on {holder}; if that host is permanently gone, delete {} in the \
@@ -106,8 +107,8 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
     .fix("stop it on one of the two hosts, and check its data")
 }
 
-/// Returns a warning if other hosts have services of the job's project, and this host or one of
-/// those does not use locks.
+/// Returns a warning if the job could run on two hosts at once. That can happen if other hosts run
+/// services of the job's project, and either this host or one of those hosts does not use locks.
 pub(super) fn unlocked_job_warning(
     job: &str,
     is_without_lock: bool,

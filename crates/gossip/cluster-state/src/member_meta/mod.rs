@@ -167,7 +167,8 @@ fn unquoted_json_string(field: Option<&RawValue>) -> &str {
 }
 
 impl<'a> MemberMeta<'a> {
-    /// Returns the metadata of an agent with the features of this one, and no optional field.
+    /// Returns metadata that announces all features of this agent version, and leaves the optional
+    /// fields empty.
     pub fn new(cluster_name: &'a str) -> Self {
         Self {
             kind: Kind::Ours,
@@ -336,7 +337,8 @@ impl<'a> MemberMeta<'a> {
         })
     }
 
-    /// Returns whether and how the member, which has this address, accepts tunnels.
+    /// Returns how to open tunnels to the member at `address`, or `None` if the member accepts no
+    /// tunnels.
     pub fn tunnel_host(&self, address: SocketAddr) -> Option<TunnelHost> {
         let is_private = self.tunnels? == TunnelMode::Required;
         Some(TunnelHost {
@@ -351,7 +353,8 @@ pub fn kind(meta: &[u8]) -> Kind {
     RawFields::parse(meta).0
 }
 
-/// Whether this is the metadata of an agent of this implementation.
+/// Whether the metadata comes from this agent (any version), rather than from Go Sidecar or other
+/// software.
 pub fn is_agent(meta: &[u8]) -> bool {
     kind(meta) == Kind::Ours
 }
@@ -371,7 +374,7 @@ pub fn membership(meta: &[u8]) -> Option<ClusterMembership> {
     parse_membership(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
-/// Returns the identity of the cluster as the member of this name announces it.
+/// Returns the cluster ID that the member `name` announces.
 pub fn cluster_id_of(name: &str, members: &[Member]) -> Option<ClusterId> {
     membership(&members.iter().find(|member| member.name == name)?.meta)?.cluster
 }
@@ -407,7 +410,8 @@ fn parse_membership(text: &str) -> Option<ClusterMembership> {
     })
 }
 
-/// Returns this host's metadata with the membership replaced, if it fits.
+/// Returns this host's metadata `meta` with its cluster membership replaced. Returns `meta`
+/// unchanged if it cannot be re-encoded.
 fn replace_membership(meta: &[u8], membership: ClusterMembership) -> Bytes {
     let mut own = MemberMeta::parse(meta);
     own.membership = Some(membership);

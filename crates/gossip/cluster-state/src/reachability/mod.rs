@@ -44,7 +44,8 @@ use crate::{
 use net::half_open;
 use routes::{View, is_loopback};
 
-/// Timeout for a report, including the connection of the request and the 2.5 s of a failing test.
+/// Timeout for a peer's reachability report. It covers connecting to the peer, plus the 2.5 s that
+/// a failing test takes.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const TESTED_ENDPOINTS_MAX: usize = 16;
@@ -273,8 +274,8 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     }
 }
 
-/// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be
-/// cut off themselves.
+/// Derives the reachability of the host `own` from the peers' reports. The host is reachable if any
+/// peer can connect, since the peers that cannot may be cut off themselves.
 pub(crate) fn reachability_from_reports(
     reports: &ReportsByPeer,
     own: &str,

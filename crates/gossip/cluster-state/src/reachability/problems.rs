@@ -108,7 +108,7 @@ fn outbound_path_problem(own: &str, path: &UnreachablePeer) -> Problem {
     .with_command(format!("ip route get {}", address.ip()))
 }
 
-/// Returns one problem for all peers with which datagrams are lost in this direction.
+/// Returns one problem that lists all peers whose UDP datagrams are lost in the given `direction`.
 fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();

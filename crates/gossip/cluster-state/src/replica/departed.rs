@@ -65,7 +65,8 @@ impl Replica {
         self.state.expire_departed(now);
     }
 
-    /// Ends the grace period of a dead host that might only have been cut off.
+    /// Ends the grace period of a dead host. During that period, the host is assumed to be possibly
+    /// cut off rather than down.
     pub(crate) fn end_grace_period(&mut self, name: &str) {
         self.state.unmark_host_silent(name);
     }

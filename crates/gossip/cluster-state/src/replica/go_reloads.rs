@@ -20,8 +20,8 @@ use super::{InstanceKey, Replica};
 const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), RELOAD_DELAY_MAX);
 /// The maximum reload delay, and the time without a change that resets the backoff.
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(300);
-/// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its
-/// next state exchange.
+/// Minimum delay before the proxy reload is triggered a second time. The second reload is for a Go
+/// Sidecar that has missed the new record, and only gets it in its next state exchange.
 const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// Pending Go Sidecar proxy reloads, one entry per instance that has recently changed its address.

@@ -69,7 +69,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Ends expired holds, and re-evaluates the others after an input.
+    /// Ends expired traffic holds. For each remaining hold, decides again whether its instances
+    /// must serve anyway. Call this after every input.
     pub(crate) fn reevaluate_holds(&mut self, now: Now) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
@@ -97,9 +98,10 @@ impl Replica {
             && !hold.except.contains(&instance.id)
     }
 
-    /// Whether the held instances must get traffic because no other instance can take it. Once a
-    /// held instance is serving it keeps serving; otherwise instances on two hosts would yield to
-    /// each other forever.
+    /// Whether the held instances must get traffic because no other instance can take it.
+    ///
+    /// Once a held instance is serving, it keeps serving. Otherwise, instances on two hosts would
+    /// take turns giving way to each other forever.
     fn must_suspend_hold(&self, hold: &TrafficHold) -> bool {
         let groups = [ClaimantGroup::InProject, ClaimantGroup::OfService];
         let mut has_substitute = false;

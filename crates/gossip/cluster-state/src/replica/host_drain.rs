@@ -1,7 +1,7 @@
-//! The drain of the whole host, including the instances that start later.
+//! The drain of the whole host, which also covers instances that start later.
 //!
-//! It leaves out instances that this agent announces under the names of other hosts: these keep
-//! running, and other agents may announce them, too.
+//! The drain does not cover instances that this agent announces under the names of other hosts.
+//! Those instances keep running, and other agents may announce them too.
 
 use catalog::Now;
 

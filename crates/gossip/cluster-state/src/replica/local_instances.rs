@@ -16,16 +16,17 @@ use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOperation;
 use health::LocalUpdate;
 
-/// How long after a crash this instance can still become its service's last listed instance.
-/// Instances on several hosts may crash together, and each host then briefly sees the others as
-/// alive.
+/// How long after its crash an instance can still be chosen as the last listed instance of its
+/// service. The window is needed because instances on several hosts may crash together, and each
+/// host then briefly sees the other instances as alive.
 const SIMULTANEOUS_CRASH_WINDOW: Duration = Duration::from_secs(2);
 
 /// Maximum number of names remembered for one container.
 const CONTAINER_NAMES_MAX: usize = 8;
 
-/// Refresh interval of unchanged records, if a peer needs refreshes: Go peers forget records
-/// without a new timestamp after 80 s (Go Sidecar refreshes every 60 s).
+/// Interval at which unchanged records are re-announced with a new timestamp, if a peer needs that.
+/// Go Sidecar forgets a record after 80 s without a new timestamp, and refreshes its own records
+/// every 60 s.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Jitter: refresh intervals are up to this much shorter than [`REFRESH_INTERVAL`], so that records
 /// discovered together are not all refreshed at once.
@@ -56,8 +57,8 @@ pub(super) struct LocalInstance {
     pub(super) can_serve: bool,
     /// Whether the instance comes from the static discovery file.
     is_static: bool,
-    /// Names of its container, including former ones: a deploy may rename the old container to free
-    /// its name.
+    /// Current and former names of the instance's container. A deploy may rename the old container
+    /// to free its name.
     container_names: Vec<String>,
     /// When the instance crashed, if it has. It stays listed until another instance replaces it.
     crash: Option<CrashedInstance>,
@@ -84,8 +85,8 @@ pub(super) struct LocalInstance {
 #[derive(Debug, Clone, Copy)]
 struct CrashedInstance {
     crashed_at: Timestamp,
-    /// End of the [`SIMULTANEOUS_CRASH_WINDOW`]: after it, an instance that has been replaced is
-    /// not listed again. `None` until the crash is first announced.
+    /// End of the [`SIMULTANEOUS_CRASH_WINDOW`]. From then on, a crashed instance that has been
+    /// replaced is never listed again. `None` until the crash is first announced.
     settled_at: Option<Instant>,
 }
 
@@ -103,7 +104,8 @@ enum IfUnchanged {
     Refresh,
 }
 
-/// This host's instances. The indexes keep the cost of one change independent of their number.
+/// This host's instances, with indexes that keep the cost of one change independent of the number
+/// of instances.
 #[derive(Debug, Default)]
 pub(super) struct LocalInstances {
     all: BTreeMap<InstanceKey, LocalInstance>,
@@ -205,17 +207,18 @@ impl LocalInstance {
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
             _ if self.stays_listed_despite(other) => false,
-            // An unhealthy `other` may have crashed too. If this instance is already listed as the
-            // last one, it gives way only to a newer one.
+            // An unhealthy `other` may have crashed too. If this instance is already listed as its
+            // service's last instance, only a newer instance replaces it.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
         }
     }
 
-    /// Whether this crashed instance should stay listed although `other` is running. This applies
-    /// only to Compose services: Compose removes the containers that a project no longer wants, so
-    /// a crashed one is still wanted until a newer container on this host replaces it. An instance
-    /// with data never stays listed next to another instance.
+    /// Whether this crashed instance should stay listed although `other` is running.
+    ///
+    /// Only instances of Compose services stay listed. Compose removes the containers that a
+    /// project no longer wants, so a crashed container is still wanted until a newer container on
+    /// this host replaces it. An instance with data never stays listed next to another instance.
     fn stays_listed_despite(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
@@ -348,7 +351,8 @@ impl Replica {
             self.drains.forget(&key);
         }
         self.drains.mark_instance_discovered(&key);
-        // The cluster may hold a record from a previous run.
+        // The cluster may hold a record of this instance from a previous agent run, with an earlier
+        // creation time.
         if let Some(stored) = self.state.record(&key.0, &key.1).cloned()
             && self.shows_earlier_creation_time(&key, &stored)
             && let Some(own) = self.instances.get_mut(&key)
@@ -381,9 +385,9 @@ impl Replica {
         }
     }
 
-    /// Starts or ends the drain of an instance of this host. While it drains, its checks do not
-    /// count; afterwards it returns to the status of its check. Returns `None` if this host has no
-    /// such instance.
+    /// Starts or ends the drain of a local instance. During the drain, health check results do not
+    /// affect the instance's status. Afterwards, the status follows the health check again. Returns
+    /// `None` if this host has no such instance.
     pub fn apply_drain_command(
         &mut self,
         id: &str,
@@ -407,8 +411,8 @@ impl Replica {
         self.drain_status(&key, until)
     }
 
-    /// Keys of the instances with this ID. Visits each host name that this host announces, but not
-    /// all instances.
+    /// Returns the keys of the local instances with this ID. Does one lookup per host name under
+    /// which this agent announces instances, rather than scanning all instances.
     fn local_keys_with_id(&self, id: &str) -> Vec<InstanceKey> {
         let mut keys = Vec::new();
         let mut next = self.instances.keys().next();
@@ -448,8 +452,9 @@ impl Replica {
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
 
-    /// Writes tombstones for all instances that this host announces, except crashed ones. Their
-    /// records stay, so that the next agent can tell a crash from a normal stop.
+    /// Writes tombstones for all instances that this host announces, except crashed ones. The
+    /// records of crashed instances stay, so that the next agent can tell a crash from a normal
+    /// stop.
     pub fn deregister_all(&mut self, now: Now) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
@@ -471,8 +476,8 @@ impl Replica {
         }
     }
 
-    /// Re-announces the instances that only serve or stay listed as the last of their service,
-    /// after other instances may have changed.
+    /// Re-announces the instances that may serve or stay listed only because their service has no
+    /// other instance. Does nothing unless the current input has changed the catalog.
     pub fn reevaluate_last_instances(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
@@ -484,8 +489,8 @@ impl Replica {
         }
     }
 
-    /// Decides whether a stopping, paused or held instance must keep serving, or a crashed one
-    /// stays listed, because its service has no other instance.
+    /// Decides whether an instance must stay because its service has no other instance. If so, a
+    /// stopping, paused or held instance keeps serving, and a crashed instance stays listed.
     fn decide_if_last_instance(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
@@ -530,7 +535,8 @@ impl Replica {
 
     fn write_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
         if !self.joined {
-            // Wait for the join: the cluster may know the instance's status, age and drain better.
+            // Announce nothing before the first join. Peers may have better information about the
+            // instance's status, creation time and drain.
             return;
         }
         self.decide_if_last_instance(key, now);

@@ -81,8 +81,8 @@ pub struct RecordBroadcast {
     /// Whether the short status message is enough: only the status and timestamp have changed, and
     /// no member is a Go Sidecar.
     pub is_status_only: bool,
-    /// The message that brought the record, if it was accepted unchanged: it is relayed as
-    /// received.
+    /// The message in which the record arrived, set only if the record was accepted unchanged. That
+    /// message is then relayed as it is.
     pub received: Option<Bytes>,
 }
 
@@ -109,7 +109,7 @@ pub struct ReplicaEffects {
     pub undrained: Vec<String>,
 }
 
-/// The catalog's state, and the instances of this host.
+/// This host's copy of the catalog, together with the local instances that it announces.
 #[derive(Debug)]
 pub struct Replica {
     state: CatalogState,
@@ -137,7 +137,8 @@ pub struct Replica {
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
     start: Option<AgentStart>,
     uptime: Option<Uptime>,
-    /// Newest timestamp issued or received for an own record since this host's time last went back.
+    /// Newest timestamp on any record of this host, whether issued here or received from a peer,
+    /// since this host's time last went back.
     last_timestamp: Timestamp,
     /// Newest timestamp that this host issued before its clock last went back. A received record
     /// that is not newer may be an echo: one of this host's own old records, relayed back by a
@@ -164,8 +165,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Creates an empty replica. `awaited` are the discovery sources that must complete a listing
-    /// before the view of this host is complete.
+    /// Creates an empty replica. `pending_sources` are the discovery sources that must each
+    /// complete a listing before this host knows all its instances.
     pub fn new(
         hostname: &str,
         cluster_name: &str,
@@ -181,8 +182,8 @@ impl Replica {
         }
     }
 
-    /// Creates a replica with the records in `state`, as seen from this host. It behaves like one
-    /// that joined its cluster long ago.
+    /// Creates a replica that starts with the records in `state`, for the host that `state` belongs
+    /// to. The replica behaves as if it had joined its cluster long ago.
     pub fn from_existing_state(state: CatalogState, now: Now) -> Self {
         let hostname = state.snapshot().hostname.to_string();
         Self {
@@ -238,7 +239,7 @@ impl Replica {
         self.state.snapshot()
     }
 
-    /// The stored record of an instance, as its origin wrote it.
+    /// Returns the stored record of an instance, as the announcing host wrote it.
     pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.state.record(hostname, id)
     }
@@ -338,12 +339,12 @@ impl Replica {
         }
     }
 
-    /// Merges the records of an exchange with the host `from`, or with a peer that does not send
-    /// its name. Returns this host's newer versions of them.
+    /// Merges the records from a state exchange. `from` is the peer's name, or `None` if the peer
+    /// does not send its name. Returns the records of which this host has a newer version.
     ///
-    /// The sender knows these records already. A few changes are gossiped at once, in case they are
-    /// new to other members. Many changes mean that this host has missed them and the other members
-    /// have not.
+    /// If the exchange changes only a few records, this host gossips them at once, in case they are
+    /// new to other members. If it changes many, they are not gossiped: most likely only this host
+    /// had missed them.
     pub fn merge_exchanged_records(
         &mut self,
         from: Option<&str>,
@@ -372,8 +373,9 @@ impl Replica {
         better
     }
 
-    /// Merges the records that this host has fetched as a follower. If they are the whole catalog,
-    /// all other remote records are dropped, since their tombstones may have expired by now.
+    /// Merges the records that this host has fetched by polling a member. If they are the whole
+    /// catalog, this host drops every other record of remote hosts: the instance may be gone, and
+    /// its tombstone may have expired by now.
     pub(crate) fn merge_fetched_records(
         &mut self,
         records: Vec<Service>,
@@ -401,8 +403,8 @@ impl Replica {
         }
     }
 
-    /// Merges all live records that a peer holds in some buckets. Returns the records that the peer
-    /// lacks.
+    /// Merges a peer's offer, which contains all its live records in the digest `buckets`. Returns
+    /// this host's records that the peer lacks or has in an older version.
     pub fn merge_offer(
         &mut self,
         from: &str,
@@ -551,7 +553,7 @@ impl Replica {
 
     /// Drops the records of all other hosts. The hosts remain members.
     pub fn drop_remote_records(&mut self, now: Now) {
-        // Instances of this host that it announces under another host name.
+        // Keep the instances that this agent announces under another host's name.
         let keys = self.instances.keys().filter(|key| key.0 != self.hostname);
         let republished = Vec::from_iter(keys.filter_map(|key| self.live_record(key).cloned()));
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
@@ -581,7 +583,7 @@ impl Replica {
         .min()
     }
 
-    /// Whether a status update is enough to broadcast this record.
+    /// Whether this record can be broadcast as a short status update instead of in full.
     fn is_status_only_change(&self, record: &Service) -> bool {
         let stored = self.state.record(&record.hostname, &record.id);
         self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(record))

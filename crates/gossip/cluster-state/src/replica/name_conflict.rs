@@ -21,9 +21,9 @@ use catalog::{
 
 use super::{InstanceKey, Replica, key_of};
 
-/// How long another host with this host's name counts as alive after its last sign of life. Each of
-/// its state exchanges is such a sign. They occur every 20 s, or every 2 min in a cluster of a
-/// thousand hosts.
+/// How long another host with this host's name counts as alive after its last sign of life. Every
+/// state exchange by that host is such a sign. Exchanges occur every 20 s, or every 2 min in a
+/// cluster of a thousand hosts.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(300);
 /// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
 const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,10 +44,10 @@ pub(super) struct NameConflict {
     evidence: NameConflictEvidence,
 }
 
-/// Evidence of another live host of this name.
+/// The evidence that another live host uses this host's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NameConflictEvidence {
-    /// Records under this name that this host did not write.
+    /// This host has received records under its own name that it did not write.
     Records,
     /// Another address claims this name, and gossip is still checking it.
     Suspected,
@@ -64,8 +64,8 @@ impl Replica {
         });
     }
 
-    /// Handles the start of gossip's check whether another live host has this name. The records of
-    /// that host are kept until the result is known.
+    /// Marks a name conflict as suspected while gossip checks whether another live host has this
+    /// host's name. The other host's records are kept until the result is known.
     pub fn name_conflict_suspected(&mut self, now: Now) {
         self.name_conflict.get_or_insert(NameConflict {
             until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
@@ -85,7 +85,8 @@ impl Replica {
         }
     }
 
-    /// Handles a record by which another host insists on using this name.
+    /// Starts or extends a name conflict, because another live host keeps announcing a record under
+    /// this host's name.
     fn handle_conflicting_record(&mut self, now: Now) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
@@ -100,8 +101,8 @@ impl Replica {
         });
     }
 
-    /// Ends the conflict when its time is over. Records left by the other host are stale from now
-    /// on, and this host's record prevails for instances that both announced.
+    /// Ends the name conflict if it has expired. From then on, the records that the other host left
+    /// behind count as stale. For an instance that both hosts announced, this host's record wins.
     pub(super) fn end_name_conflict(&mut self, now: Now) {
         let over = self
             .name_conflict
@@ -120,14 +121,16 @@ impl Replica {
         }
     }
 
-    /// Whether the join and all discovery listings are complete, so that an instance unknown to
-    /// discovery does not exist.
+    /// Whether the first join and the first listing of every discovery source are complete. From
+    /// then on, an instance that discovery has not found can be assumed not to exist.
     pub(super) fn is_startup_complete(&self) -> bool {
         self.joined && self.pending_sources.is_empty()
     }
 
-    /// Newest possible timestamp of a record from a previous run. That run's clock may have been
-    /// ahead, or may have been set back since, within the limit that peers accept.
+    /// Returns the newest timestamp that a record from a previous agent run can have. It lies after
+    /// this agent's start, because the previous run's clock may have been ahead, or this host's
+    /// clock may have been set back since. Peers accept only a limited clock error, which bounds
+    /// the result.
     fn previous_run_timestamp_max(&self) -> Timestamp {
         let since = self.cluster_time_offset.translate(self.sole_owner_since);
         since.plus(FUTURE_CLOCK_SKEW_MAX)
@@ -177,8 +180,8 @@ impl Replica {
         }
     }
 
-    /// Handles a peer's record of a local instance. Accepts it if it is from a previous run or is
-    /// this host's own record relayed back, and refutes it if it is wrong.
+    /// Handles a peer's record of a local instance. The record is accepted if it comes from a
+    /// previous run, or is this host's own record relayed back. A wrong record is refuted.
     pub(super) fn merge_instance_record(
         &mut self,
         key: &InstanceKey,
@@ -259,9 +262,10 @@ impl Replica {
         })
     }
 
-    /// Whether to accept, rather than refute, another host's conflicting live record of a local
-    /// instance. This host gives in after [`REFUTATIONS_MAX`] refutations, or at once if another
-    /// live host is known to use its name. Otherwise this call counts one refutation.
+    /// Decides whether to accept or refute another host's conflicting live record of a local
+    /// instance. Returns `true` (accept) after [`REFUTATIONS_MAX`] refutations, or at once if
+    /// another live host is known to use this host's name. Otherwise counts one more refutation and
+    /// returns `false`.
     fn should_accept_conflicting_record(
         &mut self,
         key: &InstanceKey,
@@ -302,7 +306,8 @@ impl Replica {
             .plus(FUTURE_CLOCK_SKEW_MAX / 2)
     }
 
-    /// Handles a peer's record of an instance of this host that discovery does not know.
+    /// Handles a peer's record that lists an instance on this host which local discovery has not
+    /// found.
     pub(super) fn merge_unknown_instance_record(
         &mut self,
         key: &InstanceKey,
@@ -349,7 +354,7 @@ impl Replica {
         }
     }
 
-    /// Applies a peer's record of this host without gossiping it.
+    /// Applies a record of this host that came from a peer, without gossiping it.
     fn apply_without_broadcast(&mut self, record: Arc<Service>, now: Now) {
         let updated = record.updated;
         if self.apply_record(record, RecordAuthor::Own, now) {

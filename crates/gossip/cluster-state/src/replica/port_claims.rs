@@ -1,5 +1,5 @@
-//! Claims of ServicePorts by this host's instances: gathers the facts from which [`LocalClaims`]
-//! decides, and announces the results.
+//! Manages the ServicePorts that this host's instances claim. [`LocalClaims`] decides whether each
+//! claim holds its port or waits; this module gathers the inputs and announces the results.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +90,8 @@ impl Replica {
         }
     }
 
-    /// Decides the claims of an instance that is new or has changed, before it is announced.
+    /// Decides, for each ServicePort of a new or changed instance, whether the instance holds the
+    /// port or waits for it. Call this before announcing the instance.
     pub(super) fn decide_claims_of(&mut self, key: &InstanceKey, now: Now) {
         let Some(own) = self.instances.get_mut(key) else {
             return;
@@ -137,9 +138,9 @@ impl Replica {
                 waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
             records.extend(conflicting.take(own.len() + 1));
         }
-        // The current holder of a port normally keeps it. It gets no such precedence if it was
-        // merely faster when several hosts started together, if it runs on this host, or if its
-        // host takes ports without ever waiting.
+        // The current holder of a port normally keeps it. There are three exceptions: the holder
+        // was merely faster when several hosts started together, it runs on this host, or its host
+        // never waits for a port's owner (as with Go Sidecar).
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);

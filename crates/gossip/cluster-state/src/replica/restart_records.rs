@@ -18,8 +18,8 @@ use catalog::{Now, Service, Status, Timestamp};
 
 use super::{Replica, key_of};
 
-/// How far in the future an agent's announced start time may be. A later one comes from a wrong
-/// clock, and is not used to decide whether records are outdated.
+/// How far in the future an agent's announced start time may lie. A start time beyond that comes
+/// from a wrong clock, and is not used to decide whether records are outdated.
 const FUTURE_START_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
@@ -88,15 +88,16 @@ impl Replica {
         }
     }
 
-    /// Whether peers may mistake a local record for one of the previous agent, and a new timestamp
+    /// Whether peers could mistake a local record for one written by the previous agent, because
+    /// its timestamp is before this agent's start time. Returns `true` only if a new timestamp
     /// would fix that.
     pub(super) fn predates_agent_start(&self, record: &Service, now: Now) -> bool {
         let is_later = |start: AgentStart| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_ephemeral_port()
     }
 
-    /// Re-announces the local records when the cluster's time reaches a start time that was in the
-    /// future. From then on, peers trust that start time.
+    /// Re-announces the local records once the cluster's time reaches this agent's announced start
+    /// time, if that time was in the future. Peers trust the start time only from then on.
     pub(super) fn reannounce_at_start_time(&mut self, now: Now) {
         let Some(start) = self.start else {
             return;

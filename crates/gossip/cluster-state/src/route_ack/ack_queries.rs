@@ -13,7 +13,7 @@ use super::{
 };
 use crate::drains::InstanceKey;
 
-/// Backoff before a request is repeated.
+/// Backoff between repeated confirmation requests to a host that has not responded.
 const REQUEST_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 /// Maximum number of confirmation requests sent per [`BURST_INTERVAL`]. The rate is limited because
@@ -22,7 +22,8 @@ const BURST_REQUESTS_MAX: usize = 64;
 const BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
 const CONCURRENT_QUERIES_MAX: usize = 64;
-/// Maximum unanswered requests of peers; beyond that the oldest is dropped.
+/// Maximum number of peers' confirmation requests that wait for an answer. Beyond that, the oldest
+/// request is dropped.
 const PENDING_ACKS_MAX: usize = 1024;
 /// How long this host keeps a peer's request that it cannot confirm yet. A peer that is still
 /// waiting sends the request again.
@@ -37,8 +38,8 @@ pub(crate) struct AckPeers {
 }
 
 impl AckPeers {
-    /// Collects all other members. `supports` tells whether an agent supports routing
-    /// confirmations.
+    /// Splits the other members into those to ask and those that cannot be asked. `supports` tells
+    /// whether an agent supports routing confirmations.
     pub(crate) fn from_members(
         snapshot: &Snapshot,
         subject: &AckSubject,
@@ -89,7 +90,7 @@ struct PendingAck {
     version: Option<u64>,
 }
 
-/// A message to send, or a result.
+/// An output of [`RouteAcks::poll`]: a message to send, or the result of a finished query.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AckOutput {
     /// Ask a host for its confirmation.
@@ -214,8 +215,9 @@ impl RouteAcks {
         &self.applied_routes
     }
 
-    /// Returns the messages and query results that are due. `settled` returns the record of a local
-    /// instance once it has its final status. `lookup` returns the state of any record.
+    /// Returns the messages and query results that are due. `settled_record` returns the record of
+    /// a local instance once it has its final status. `lookup` returns the routing state of any
+    /// record.
     pub(crate) fn poll(
         &mut self,
         snapshot: &Snapshot,
@@ -284,8 +286,9 @@ impl RouteAcks {
                     to: us.to_owned(),
                     query_id: *query_id,
                     expected,
-                    // Keep this entry for the whole query. Unlike a peer's request, it is never
-                    // sent again.
+                    // Keep this host's own pending confirmation until the query ends. A peer's
+                    // entry may expire sooner because the peer repeats its request, but this entry
+                    // is never added again.
                     until: query.until,
                     version: None,
                 });

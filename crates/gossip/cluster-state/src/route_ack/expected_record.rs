@@ -11,7 +11,8 @@ pub(crate) struct ExpectedRecord {
     pub(crate) key: InstanceKey,
     /// The minimum version (timestamp) that the record must have.
     pub(crate) timestamp: Timestamp,
-    /// Whether the instance has to be routed; `None` if only the version counts.
+    /// `Some(true)` if the instance must get traffic, and `Some(false)` if it must not. With
+    /// `None`, only the record's timestamp is checked.
     pub(crate) is_routed: Option<bool>,
 }
 

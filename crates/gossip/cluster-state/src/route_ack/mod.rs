@@ -39,7 +39,8 @@ pub struct AckResult {
     pub confirmed: Vec<Confirmation>,
     /// Hosts that did not respond in time.
     pub unconfirmed: Vec<String>,
-    /// Members that cannot be asked: they are not agents, or of a version without the request.
+    /// Members that were not asked, because they are not agents or their version does not support
+    /// the request.
     pub not_asked: Vec<String>,
 }
 
@@ -62,8 +63,8 @@ pub struct Confirmation {
 /// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AckSubject {
-    /// The newest record of an instance of this host, by its ID, once the record has its final
-    /// status.
+    /// Confirm the newest record of the local instance with this ID. Requests are sent only once
+    /// that record has its final status.
     OwnRecord(String),
     /// Whether the hosts route to these instances.
     Routing(ExpectedRouting),
@@ -90,7 +91,8 @@ impl AckSubject {
 pub struct ExpectedRouting {
     /// The instances' records, as their own hosts announced them.
     pub records: Arc<[Arc<Service>]>,
-    /// `true` if the hosts have to route to all instances, `false` if to none.
+    /// `true` if the hosts must route to all of the instances; `false` if they must route to none
+    /// of them.
     pub is_routed: bool,
 }
 

@@ -15,8 +15,8 @@ use crate::{
 };
 
 impl ClusterMachine {
-    /// Starts asking all agents for confirmations. The result is an [`Action::AckQueryDone`] with the
-    /// returned number, after `within` at the latest.
+    /// Starts asking all agents to confirm a routing change, and returns the query's ID. An
+    /// [`Action::AckQueryDone`] with that ID follows after `within` at the latest.
     ///
     /// Peers cannot send confirmations to a detached host, so such a host normally asks only
     /// itself. It does ask its peers if the query is whether they route to its own instances,
@@ -62,7 +62,8 @@ impl ClusterMachine {
         self.send_acks(now);
     }
 
-    /// Sends due requests and confirmations about records and routes.
+    /// Sends the route confirmation requests that are due, and confirms the peers' requests that
+    /// this host's routes now satisfy.
     pub(super) fn send_acks(&mut self, now: Now) {
         let replica = &self.replica;
         let settled = |id: &str| {

@@ -11,8 +11,9 @@ use crate::{
     sync::anti_entropy,
 };
 
-/// After the process or machine was paused for this long, all records of other hosts are dropped:
-/// peers keep tombstones for 3 h, and part of that may have passed before the pause.
+/// If the process or machine was paused for this long, it drops all records of other hosts, because
+/// it may have missed their deletion. Peers keep tombstones for only 3 h, and part of that time may
+/// have passed before the pause.
 pub const RESYNC_SUSPEND_THRESHOLD: Duration = Duration::from_secs(3600);
 
 impl ClusterMachine {
@@ -35,8 +36,8 @@ impl ClusterMachine {
         if reading.went_back || reading.jump.is_some() {
             let is_visible = self.replica.handle_clock_jump(reading.jump, now);
             if reading.jump.is_some() || is_visible {
-                // Request a state exchange, to get the records that the clock change has just
-                // dropped or that the wrong time had rejected.
+                // Request a state exchange to recover records. The clock change may just have
+                // dropped some, and others may have been rejected while the time was wrong.
                 self.sync_scheduler
                     .request_sync_until_answered(now.monotonic);
             }
@@ -75,7 +76,9 @@ impl ClusterMachine {
         self.apply_effects(now);
     }
 
-    /// Reports a changed state of this host's clock.
+    /// Updates the clock correction metric, and reports a problem while this host's clock is being
+    /// corrected. Logs a clock jump of size `moved` unless a changed correction is reported
+    /// instead.
     fn report_clock_correction(&mut self, moved: Option<ClockOffset>) {
         let correction = self.clock.correction_seconds();
         let gauge = &self.counters.clock_correction_seconds;
@@ -117,9 +120,9 @@ impl ClusterMachine {
         })
     }
 
-    /// While clocks disagree, requests the clock of each agent whose clock is unknown. Otherwise
-    /// two hosts that know different clocks may derive different times, and reject each other's
-    /// records. Done only in clusters that are small enough for all clocks to be kept.
+    /// While clocks disagree, requests the clock of each agent whose clock is unknown. Without
+    /// this, two hosts that know different clocks could derive different times and reject each
+    /// other's records. Does nothing if the cluster is too large for all clocks to be kept.
     pub(super) fn request_clocks(&mut self, now: Now) {
         let members = &self.replica.snapshot().members;
         if members.size() > cluster_time::PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {

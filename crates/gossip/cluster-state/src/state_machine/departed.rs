@@ -5,8 +5,8 @@ use catalog::{DepartedHost, Now};
 use super::ClusterMachine;
 
 impl ClusterMachine {
-    /// Merges the departed hosts of an earlier agent or of a peer, and removes those that have
-    /// expired.
+    /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
+    /// entries.
     pub fn merge_departed(&mut self, hosts: Vec<DepartedHost>, own: Now) {
         let now = self.cluster_now(own);
         self.replica.merge_departed(hosts, now);
@@ -32,7 +32,8 @@ impl ClusterMachine {
         }
     }
 
-    /// Ends the grace period of a dead host that might only have been cut off.
+    /// Ends the grace period of a dead host. During that period, the host is assumed to be possibly
+    /// cut off rather than down.
     pub(crate) fn end_grace_period(&mut self, name: &str) {
         self.replica.end_grace_period(name);
     }

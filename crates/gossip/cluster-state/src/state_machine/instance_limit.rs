@@ -14,8 +14,8 @@ use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad, Service};
 use health::LocalUpdate;
 use problem::Problem;
 
-/// Delay between the removal of an instance and giving its quota to waiting instances. The waiting
-/// instances may be about to be removed too.
+/// Delay between the removal of an instance and handing its quota to waiting instances. The delay
+/// avoids announcing waiting instances that are about to be removed too.
 const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.
@@ -24,14 +24,16 @@ pub(crate) struct InstanceQuota {
     /// Host and number of ports of each announced instance, by ID.
     shares: BTreeMap<String, (String, usize)>,
     loads: BTreeMap<String, HostLoad>,
-    /// Latest update of each instance that is not announced in full, by host and ID.
+    /// Latest update of each instance that a limit keeps from being announced, or from being
+    /// announced with its ports. Keyed by host and ID.
     waiting: BTreeMap<String, BTreeMap<String, LocalUpdate>>,
     retry_at: Option<Instant>,
 }
 
 impl InstanceQuota {
-    /// Applies the per-host limits to an update. Returns it unchanged if it fits, without its ports
-    /// if only they exceed the limit, and `None` if there are too many instances.
+    /// Applies the per-host limits to an instance update. Returns the update unchanged if it fits.
+    /// Returns it without its ports if only the port limit is exceeded. Returns `None` if the
+    /// instance limit is exceeded.
     pub(crate) fn admit(&mut self, mut update: LocalUpdate, now: Instant) -> Option<LocalUpdate> {
         if let LocalUpdate::Gone { id } = &update {
             if self

@@ -63,10 +63,10 @@ const JOINS_BEFORE_EXTRA_SYNC: usize = 8;
 /// arrive within this time.
 const EXTRA_SYNC_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum number of names whose conflicts are reported.
+/// Maximum number of host names for which a name conflict is reported at one time.
 const REPORTED_NAME_CONFLICTS_MAX: usize = 64;
-/// How long a name conflict is reported after it was last seen. Gossip does not signal when one
-/// ends.
+/// How long a name conflict is still reported after it was last seen. A timeout is needed because
+/// gossip does not signal the end of a conflict.
 const CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
@@ -106,7 +106,7 @@ pub enum Action {
         /// Name of the member.
         with: String,
     },
-    /// Notify subscribers of a change that readers see.
+    /// Notify subscribers of a change to the catalog that is visible to its readers.
     Changed(Change),
     /// Notify subscribers of a member that has joined or is gone.
     MemberChanged(MemberChange),
@@ -121,18 +121,19 @@ pub enum Action {
     },
 }
 
-/// Counts since start, for metrics.
+/// Counters of cluster events since the agent started, exported as metrics.
 #[derive(Debug, Default)]
 pub struct ClusterCounters {
     /// Records received from peers, by gossip or exchange.
     pub records_received: AtomicU64,
     /// Records and state payloads that could not be decoded.
     pub records_undecodable: AtomicU64,
-    /// Records rejected for their timestamp, or for the limit of their host.
+    /// Number of records rejected because of their timestamp, or because their host has reached its
+    /// limit.
     pub records_rejected: AtomicU64,
-    /// Records sent, own and relayed.
+    /// Number of records broadcast, both this host's own and relayed ones.
     pub records_broadcast: AtomicU64,
-    /// Changes visible to readers.
+    /// Number of catalog changes that were visible to readers.
     pub changes: AtomicU64,
     /// Status updates for records that this host does not have.
     pub updates_unusable: AtomicU64,
@@ -140,7 +141,7 @@ pub struct ClusterCounters {
     pub exchanges_same: AtomicU64,
     /// State exchanges started here that found a difference.
     pub exchanges_different: AtomicU64,
-    /// Reports that another live host claims this host's name.
+    /// Number of times gossip has reported that another live host claims this host's name.
     pub name_conflicts: AtomicU64,
     /// Correction added to this host's wall clock, in seconds: 0 while it is near the cluster's
     /// time.
@@ -175,13 +176,15 @@ pub struct ClusterMachine {
     /// Last logged clock correction, in seconds.
     logged_correction: i64,
     clock_problem: Reporter,
-    /// Total time that this process was suspended since an exchange last found no difference.
+    /// Total time that this process has been paused since the last state exchange that found both
+    /// catalogs equal.
     paused_total: Duration,
     counters: Arc<ClusterCounters>,
     log_limit: LogLimiter,
     name_conflicts: BTreeMap<String, (Instant, Reporter)>,
     last_table_exchange: Option<Instant>,
-    /// Members that joined since an exchange found both member tables equal.
+    /// Number of members that have joined since a state exchange last found both member tables
+    /// equal.
     joins_since_sync: usize,
     rng: Pcg64Mcg,
     actions: Vec<Action>,
@@ -355,7 +358,8 @@ impl ClusterMachine {
         outcome
     }
 
-    /// Reports that the first join was tried. Later calls have no effect.
+    /// Tells the state machine that the first join was attempted, successfully or not. Later calls
+    /// have no effect.
     pub fn first_join_attempted(&mut self, own: Now) {
         if self.replica.has_joined() {
             return;
@@ -497,7 +501,7 @@ impl ClusterMachine {
             .push(Action::MemberChanged(MemberChange { name, state }));
     }
 
-    /// Applies what a member announces about itself.
+    /// Applies a member's gossip metadata, such as its locality, to the replica.
     fn apply_metadata(&mut self, member: &Member, meta: &MemberMeta<'_>) {
         self.replica.set_locality(&member.name, meta.locality());
         self.replica
@@ -547,7 +551,7 @@ impl ClusterMachine {
         reporter.set([problem]);
     }
 
-    /// Problems of hosts with too many instances or ports.
+    /// Returns a problem for each host that has too many instances or ports.
     pub(crate) fn limit_problems(&self) -> Vec<Problem> {
         self.quota.problems(self.replica.overloaded_hosts())
     }
@@ -607,7 +611,8 @@ impl ClusterMachine {
                 continue;
             }
             if matches!(why, RecordRejection::Future(_)) {
-                // Either this host's clock or the peer's is wrong. An exchange will show which.
+                // Either this host's clock or the peer's clock is wrong. Request a state exchange,
+                // which compares the clocks.
                 if self.is_agent(&record.hostname) {
                     self.sync_scheduler.enqueue(&record.hostname, now.monotonic);
                 }
@@ -621,9 +626,9 @@ impl ClusterMachine {
         }
         for (host, records) in unconfirmed {
             // Ask the host of these unconfirmed records whether the instances still exist. The
-            // queued state exchange brings the records of those that do. Sending the records makes
-            // the host write new tombstones for the rest, since the peer that relayed them may have
-            // missed the first tombstones.
+            // queued state exchange brings the records of the instances that do. Also send the
+            // records to that host, which makes it write new tombstones for the instances that are
+            // gone. The peer that relayed the records may have missed the original tombstones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
                 self.send_records(&host, &records);
             }

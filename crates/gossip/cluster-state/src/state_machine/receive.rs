@@ -19,9 +19,9 @@ use crate::{
 /// In a cluster with more members than this, a joining agent requests missing records from a member
 /// other than its seed.
 const SEED_SYNC_CLUSTER_SIZE_MAX: usize = 64;
-/// Minimum time between two member table exchanges that replies trigger, whichever peers send them.
-/// It is slightly less than the interval of extra state exchanges, so that each of those can
-/// trigger one.
+/// Minimum time between two member table exchanges that are triggered by replies, counted across
+/// all peers. It is slightly shorter than the interval between extra state exchanges, so that each
+/// extra state exchange can trigger a table exchange.
 const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl ClusterMachine {
@@ -52,8 +52,8 @@ impl ClusterMachine {
         }
     }
 
-    /// Handles a status update. If this host does not hold the record, it has missed a message, and
-    /// asks the record's origin.
+    /// Handles a short status update. If this host lacks the record that the update refers to, it
+    /// has missed a message, and requests the record from the announcing host.
     fn handle_status_update(&mut self, payload: &Bytes, now: Now) {
         add_to_counter(&self.counters.records_received, 1);
         let Some(update) = StatusUpdate::decode(payload) else {
@@ -104,8 +104,9 @@ impl ClusterMachine {
         self.replica.merge_exchanged_records(None, records, now);
     }
 
-    /// Merges a state that this host has fetched. Returns whether it then has the same records as
-    /// the sender, as far as the state tells.
+    /// Merges the catalog state that this host has fetched by polling a member. Returns whether
+    /// this host now has the same records as that member. Also returns `true` if the state has no
+    /// root hash to compare with.
     pub fn merge_fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
         let mut now = self.cluster_now(own);
         let mut root = None;
@@ -143,7 +144,7 @@ impl ClusterMachine {
         is_same
     }
 
-    /// Handles one step of an exchange with another agent.
+    /// Handles one message of the anti-entropy protocol from another agent.
     fn handle_exchange(&mut self, bytes: &Bytes, join: bool, now: Now) {
         let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
@@ -287,8 +288,8 @@ impl ClusterMachine {
         self.send(&head.from, messages);
     }
 
-    /// Handles a peer's request to confirm records. They are merged, since gossip may not have
-    /// delivered them yet.
+    /// Handles a peer's request to confirm that this host's routes reflect some records. Merges
+    /// those records first, since gossip may not have delivered them yet.
     fn handle_confirm_request(
         &mut self,
         from: &str,
@@ -348,7 +349,7 @@ impl ClusterMachine {
         self.send(to, batches);
     }
 
-    /// Decodes a list of records, without the malformed ones.
+    /// Decodes a JSON list of records, skipping malformed ones.
     fn decode_records(&mut self, list: &[u8], now: Now) -> Vec<Service> {
         match json::decode_records(list) {
             Ok(records) => self.valid_records(records, now),

@@ -72,8 +72,8 @@ const KIND_FEED_UPDATE: u8 = b'N';
 const KIND_QUERY: u8 = b'?';
 const KIND_QUERY_RESPONSE: u8 = b'!';
 
-/// Number of digest buckets that may differ between two catalogs without a sign that one host has
-/// missed records. A few always differ, because records change all the time.
+/// If more digest buckets than this differ between two catalogs, one of the hosts has probably
+/// missed records. A few buckets always differ, because records change all the time.
 pub const NORMAL_DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Start of the JSON field in a hello that holds the Base64-encoded root message.
@@ -88,7 +88,8 @@ const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 const RECORD_BATCH_TARGET_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
-/// Maximum messages sent in response to one message; the next exchange brings the rest.
+/// Maximum number of messages sent in response to one message. Records that do not fit are sent in
+/// the next state exchange.
 const RESPONSE_MESSAGES_MAX: usize = 64;
 
 /// Header of every message: the sender and its clock.
@@ -107,22 +108,22 @@ pub enum MemberTableComparison {
     Same = 0,
     /// The member tables differ.
     Differ = 1,
-    /// Not compared, as both sides send their tables and merge them.
+    /// The tables were not compared, because both sides send their full tables and merge them.
     NotCompared = 2,
 }
 
-/// The state of a member that a follower (a detached host that polls for changes) has last seen.
-/// The default value matches no member's state.
+/// The state of a polled member as its follower last saw it. A follower is a detached host that
+/// polls for changes. The default value matches no member's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeedPosition {
     /// Root hash of the catalog's digest, which covers all live records.
     pub root: u64,
-    /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a
-    /// record.
+    /// Version of the member's catalog snapshot. Unlike `root`, it also changes when a Go Sidecar
+    /// merely refreshes a record.
     pub version: u64,
     /// Digest of the member table.
     pub members: u64,
-    /// Number of changes of the member's gossip keys.
+    /// Number of times the member's gossip keys have changed.
     pub keys: u64,
 }
 
@@ -171,7 +172,8 @@ pub enum Message {
         /// Request ID, chosen by the sender.
         number: u64,
         /// `Some(true)` if the receiver must route to all of the instances before it confirms, and
-        /// `Some(false)` if to none. With `None`, it only needs this version of the one record.
+        /// `Some(false)` if it must route to none of them. With `None`, the request has a single
+        /// record, and the receiver only needs to have that version of it.
         is_routed: Option<bool>,
         /// The records, as JSON.
         records: Bytes,
@@ -412,7 +414,7 @@ impl FeedPosition {
 }
 
 impl MessageHeader {
-    /// Header for messages of the host that made this snapshot.
+    /// Builds the header for a message that this host sends. `ours` supplies the host's name.
     pub fn from_snapshot(ours: &Snapshot, clock: Timestamp) -> Self {
         let from = ours.hostname.to_string();
         Self { from, clock }
@@ -497,7 +499,8 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     state.into()
 }
 
-/// Extracts the root message from a hello. It is the last field, so the state need not be parsed.
+/// Extracts the root message from a hello. The message is in the hello's last JSON field, so the
+/// rest need not be parsed.
 fn root_from_hello(state: &[u8]) -> Option<Bytes> {
     let state = state.strip_suffix(b"\"}")?;
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
@@ -523,8 +526,9 @@ pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestam
     respond_to_root(ours, same, MemberTableComparison::NotCompared, clock)
 }
 
-/// Builds the reply to an opening message that has a hash of the member table instead of the table;
-/// `None` if `theirs` is not such a message. `members` is the hash of this host's member table.
+/// Builds the reply to an opening message that carries only a hash of the sender's member table.
+/// Returns `None` if `theirs` is any other message. `members` is the hash of this host's member
+/// table.
 pub fn reply_without_member_table(
     ours: &Snapshot,
     theirs: &Bytes,

@@ -1,5 +1,6 @@
-//! Completion of the first join. A peer replies with a digest, and its records follow as messages.
-//! Until they have arrived, this host knows less than the cluster. Pure.
+//! Decides when the first join is complete. A peer replies to the join with a catalog digest, and
+//! sends its records afterwards in separate messages. Until those have arrived, this host's catalog
+//! is incomplete. Pure.
 
 use std::{
     sync::Arc,
@@ -10,8 +11,9 @@ use catalog::{Buckets, Digest, Service, Snapshot, Timestamp, bucket_of};
 
 /// How long to wait for the cluster's records after the first join.
 const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The sync counts as complete if at most one in this many of the initially differing digest
-/// buckets still differs: the records of a large cluster change all the time.
+/// The initial sync counts as complete once the number of differing digest buckets has fallen to
+/// its initial value divided by this number. An exact match is not required, because the records of
+/// a large cluster change all the time.
 const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
 /// Maximum number of differing buckets that are searched for records newer than the expected
 /// digest. If more differ, the sync counts as incomplete without a search.
@@ -30,7 +32,7 @@ struct ExpectedRecords {
     digest: Box<Digest>,
     /// When the digest was taken, by its sender's clock.
     taken_at: Timestamp,
-    /// Number of buckets that may still differ.
+    /// Number of digest buckets that may still differ when the sync counts as complete.
     tolerated: usize,
 }
 
@@ -61,8 +63,9 @@ impl InitialSync {
         self.deadline
     }
 
-    /// Whether the catalog `ours` has the expected records, or the wait has timed out. The buckets
-    /// of `changed`, the records that this host has written since it started, are ignored.
+    /// Whether the catalog `ours` has the expected records, or the wait has timed out. `changed`
+    /// are the records that this host has written since it started; digest buckets that contain one
+    /// of them are not compared.
     pub fn is_complete<'a>(
         &self,
         ours: &Snapshot,

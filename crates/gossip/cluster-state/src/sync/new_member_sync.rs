@@ -24,8 +24,8 @@ use rand::{Rng, RngExt};
 
 use crate::member_meta::{self, Kind};
 
-/// Minimum delay after a member has joined: joins with a common cause arrive together, and a state
-/// received meanwhile makes an exchange unnecessary.
+/// Minimum delay between a member's join and the state exchange with it. The delay batches joins
+/// that have a common cause. If a state arrives during the delay, no exchange is needed.
 const SYNC_DELAY_MIN: Duration = Duration::from_millis(200);
 /// Maximum random addition to [`SYNC_DELAY_MIN`], so that not all members contact a new one at
 /// once.
@@ -40,7 +40,7 @@ const SYNCS_PER_NEW_MEMBER: usize = 3;
 pub struct NewMemberSync {
     us: String,
     new_members: BTreeMap<String, SocketAddr>,
-    /// Time of the exchange, while there are new members.
+    /// When the next state exchange is due. Ignored while there are no new members.
     due: Option<Instant>,
     last: Option<Instant>,
 }

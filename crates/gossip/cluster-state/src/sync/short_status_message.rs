@@ -115,7 +115,8 @@ impl StatusUpdate {
         })
     }
 
-    /// Returns the updated record, if `stored` has the content that the sender expects.
+    /// Returns `stored` with this update's status and timestamp. Returns `None` if the other fields
+    /// of `stored` do not match the hash in the update.
     pub fn applied_to(&self, stored: &Service) -> Option<Service> {
         (short_content_hash(stored) == self.content).then(|| Service {
             status: self.status,

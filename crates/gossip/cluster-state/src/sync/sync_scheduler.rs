@@ -16,12 +16,13 @@ use std::{
 
 /// Minimum time between two exchanges.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Minimum time between two exchanges with the same member, if it is requested by name.
+/// Minimum time between two exchanges with one specific member. Exchanges with a randomly chosen
+/// member are exempt.
 const SAME_MEMBER_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Maximum number of attempts until a member responds; after that, the periodic exchange takes
-/// over.
+/// Maximum number of random members to try until one responds. After that, this host relies on the
+/// periodic state exchange.
 const SYNC_ATTEMPTS_MAX: u8 = 5;
-/// Maximum members in the queue.
+/// Maximum number of members that are queued for an extra state exchange.
 const QUEUED_MEMBERS_MAX: usize = 64;
 
 /// Schedules and rate-limits extra state exchanges, with specific or random members.
@@ -42,8 +43,8 @@ pub struct SyncScheduler {
 }
 
 impl SyncScheduler {
-    /// Queues the member of this name, which has the missing records. Returns `false` if it is
-    /// queued already, or the queue is full.
+    /// Queues a state exchange with the member `name`, which has records that this host lacks.
+    /// Returns `false` if the member is already queued, or the queue is full.
     pub fn enqueue(&mut self, name: &str, now: Instant) -> bool {
         if self.queue.contains_key(name) || self.queue.len() >= QUEUED_MEMBERS_MAX {
             return false;

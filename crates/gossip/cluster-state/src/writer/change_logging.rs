@@ -1,4 +1,5 @@
-//! Logs catalog changes, one line each. In a burst, as when a host dies, most are only counted.
+//! Logs each catalog change on its own line. In a burst of changes, such as when a host dies, most
+//! changes are only counted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,8 +9,8 @@ use std::{
 use catalog::{Change, Status};
 use tracing::info;
 
-/// Maximum changes with their own line in one window. The others are counted in one line at its
-/// end.
+/// Maximum number of changes that get their own log line in one rate-limit window. Further changes
+/// are summed up in a single line when the window ends.
 const LOGGED_PER_WINDOW_MAX: usize = 20;
 /// Length of a rate-limit window, which starts with the first change after the previous window has
 /// ended.

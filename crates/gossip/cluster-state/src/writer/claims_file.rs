@@ -26,8 +26,9 @@ const CLAIMS_FILE: StateFile = StateFile {
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
-/// Delay after a write, per claim in the file. This keeps CPU use low during a burst of changes,
-/// however many claims there are. A host with a hundred claims waits 10 ms.
+/// After writing the file, wait this long for each claim in it before writing again. This keeps CPU
+/// use low during a burst of changes, however many claims there are. A host with a hundred claims
+/// waits 10 ms.
 const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
 
 /// The state of each of this host's ServicePort claims, as stored for the next agent.

@@ -32,9 +32,10 @@ use crate::{
 };
 use health::LocalUpdate;
 
-/// Maximum inputs applied before one snapshot is published for all of them.
+/// Maximum number of inputs that are applied before a snapshot is published.
 const BATCH_INPUTS_MAX: usize = 1024;
-/// Maximum duration of a batch, so that one host's large records do not delay everyone's routes.
+/// Maximum time spent applying inputs before a snapshot is published. The limit keeps one host's
+/// large records from delaying route updates for all services.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Commands from the agent to the writer.
@@ -112,7 +113,8 @@ pub struct HoldRequest {
 pub struct ConfirmRoutingRequest {
     /// The instances, by host and ID.
     pub instances: Vec<InstanceKey>,
-    /// `true` to confirm that the agents route to all of the instances, `false` to none of them.
+    /// `true` to confirm that the agents route to all of the instances; `false` to confirm that
+    /// they route to none of them.
     pub is_routed: bool,
     /// Timeout for the confirmations.
     pub timeout: Duration,
@@ -197,7 +199,7 @@ pub struct CatalogWriter {
 
 impl CatalogWriter {
     /// Creates a writer that drives the state machine `core` and sends its messages through
-    /// `gossip`. The writer records each input in the suspend detector `awake`.
+    /// `gossip`. The writer records each input in `suspend_detector`.
     pub fn new(
         core: ClusterMachine,
         gossip: memberlist::Handle,
@@ -302,11 +304,13 @@ impl CatalogWriter {
                 // Pass the tombstones to gossip before replying, because the agent leaves the
                 // cluster as soon as it has the reply.
                 self.execute_actions();
-                // The receiver is gone if the agent was told to exit at once.
+                // Sending fails if the agent was told to exit at once, and so no longer waits for
+                // the reply.
                 let _ = done_tx.send(());
             }
             WriterInput::WriterCommand(WriterCommand::Ping(reply_tx)) => {
-                // The caller may be stopping.
+                // Sending fails only if the caller has stopped waiting, for example during
+                // shutdown.
                 let _ = reply_tx.send(());
             }
             WriterInput::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {

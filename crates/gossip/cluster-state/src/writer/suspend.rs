@@ -55,8 +55,8 @@ impl SuspendDetector {
     }
 
     /// Whether the process has been stopped or suspended for so long that the last published
-    /// catalog must not be sent to peers. Stays true until the writer handles its next input, and
-    /// so notices the suspend.
+    /// catalog must not be sent to peers. Stays `true` until the catalog writer handles its next
+    /// input, at which point the writer notices the suspend.
     pub fn was_suspended_too_long(&self) -> bool {
         let seen = Duration::from_secs(self.last_activity_secs.load(Ordering::Relaxed));
         exceeds_suspend_limit(seen, time_since_boot())

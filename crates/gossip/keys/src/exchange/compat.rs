@@ -70,7 +70,8 @@ fn adopt_newer_keys(trust: &mut TrustState, theirs: KeyDocument) {
     }
 }
 
-/// Exchanges key documents with a member. Both have the newer one afterwards.
+/// Exchanges key documents with a member. Afterwards, both sides have the newer of the two
+/// documents.
 pub(crate) async fn exchange(
     store: &Arc<KeyStore>,
     member: &Member,

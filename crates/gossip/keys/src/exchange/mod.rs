@@ -65,7 +65,7 @@ struct ExchangeResponse {
     holding: PeerKeyStatus,
 }
 
-/// Status that an agent reports along with its keys.
+/// The status of an agent, which it reports along with its gossip keys in a key exchange.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PeerKeyStatus {
     /// Whether the agent would still have the keys after a restart.
@@ -341,8 +341,8 @@ impl KeyStore {
         let peer = received.map_err(io::Error::other)?;
         if let Some(share) = connection.receive::<Option<KeysAndRosterMessage>>().await? {
             let (their_trust, peer) = (share.decode()?, peer.clone());
-            // Ignore a rejection here: the check is repeated below, and its result is sent to the
-            // client.
+            // Ignore a rejection here. The client is authorised again below, and that result is
+            // sent to it.
             let _ = self
                 .update_async(move |trust| trust.merge_from_peer(&peer, their_trust, now()))
                 .await;
@@ -375,8 +375,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Connects back to a host that asks to join (the `candidate`), which cannot test by itself
-    /// whether its address is reachable.
+    /// Tests whether a host that asks to join is reachable, by connecting back to its address
+    /// `candidate`. The joining host cannot test this by itself.
     async fn test_connection_to_candidate(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
             with_timeout(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
@@ -447,7 +447,7 @@ fn compare_manual_keys(
     encryption: EncryptionFlags,
 ) -> ManualKeyStatus {
     let all = peer.clone();
-    // Keep only the first pass, which is the proof for the peer's primary key.
+    // Keep only the peer's first proof of key possession, which is the proof for its primary key.
     peer.passes.truncate(1);
     let encrypts_with_key = peer.has_key(document.primary());
     ManualKeyStatus::new(

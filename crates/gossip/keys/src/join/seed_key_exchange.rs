@@ -109,9 +109,9 @@ impl SeedKeyFetcher {
         if outcomes.iter().any(Result::is_ok) {
             return RenewalOutcome::Renewed;
         }
-        // A seed that has merely changed its keys still proves that it knows this host's old key.
-        // So if this host was a member before, a seed without that proof belongs to another
-        // cluster.
+        // A seed that has merely changed its keys can still prove that it knows this host's old
+        // key. So if this host was a member before, a seed that gives no such proof belongs to
+        // another cluster.
         let was_member = self.0.trust_state().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
