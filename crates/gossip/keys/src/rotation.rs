@@ -86,7 +86,8 @@ impl KeyChange {
 pub enum KeyProblem {
     /// The host has failed or left, and may return.
     Offline,
-    /// The host is offline during an expulsion, and no member knows its host key.
+    /// The host is offline during an expulsion, and no member knows its host key. It cannot be
+    /// recognised later, so it needs a new join line to return.
     LockedOut,
     /// The host does not respond.
     Silent(String),
@@ -240,9 +241,11 @@ pub fn new_key() -> Result<Key, ChangeError> {
     crate::random_key().map_err(|_| ChangeError::NoRandomness)
 }
 
-/// Carries out a key change, or resumes an interrupted one. The hosts named in `without` do not
-/// block the change, and may lose contact with the cluster. An expulsion contacts them only in its
-/// last round, so that they do not delay it.
+/// Carries out a key change, or resumes an interrupted one.
+///
+/// The hosts named in `without` do not block the change, and may lose contact with the cluster.
+/// During an expulsion, those hosts are contacted only in the last distribution round, so that
+/// waiting for them does not delay the expulsion.
 ///
 /// # Errors
 /// If the change is not possible in the current state, or `without` names an unknown host.
@@ -297,8 +300,8 @@ struct KeyChangeRun<'a> {
 }
 
 impl KeyChangeRun<'_> {
-    /// Rejects host names in `without` that no member knows. Otherwise a typo would leave the
-    /// operator believing that the intended host is locked out.
+    /// Rejects host names in `without` that no member knows. Without this check, an operator who
+    /// mistyped a name would wrongly believe that the intended host was excluded from the change.
     async fn check_excluded_host_names(&self) -> Result<(), ChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
@@ -370,9 +373,11 @@ impl KeyChangeRun<'_> {
         })
     }
 
-    /// Waits for gossip to declare the unresponsive members dead, if that would unblock the change.
-    /// Returns whether the change is unblocked. An unreachable host stays a member for a few
-    /// seconds, and the result must not depend on that timing.
+    /// Waits for gossip to declare the unresponsive members dead, if that would unblock the key
+    /// change. Returns whether the change is unblocked.
+    ///
+    /// An unreachable host stays a member for a few seconds. Without this wait, the outcome of the
+    /// change would depend on whether it started within those seconds.
     async fn wait_for_failure_detection(&self, problems: &KeyProblems) -> bool {
         let is_unblocked_with = |members: &[Member]| {
             let mut problems = problems.clone();
@@ -438,8 +443,8 @@ impl KeyChangeRun<'_> {
         report
     }
 
-    /// Returns the problem, if any, of a member that responded. Adds the hosts that it reports as
-    /// offline to `away`.
+    /// Returns the problem, if any, of a member that responded. Adds the hosts that the member
+    /// reports as offline to `offline_hosts`.
     fn key_problem_from_outcome(
         &self,
         outcome: ExchangeOutcome,

@@ -130,8 +130,8 @@ pub fn contains_token(text: &str) -> bool {
     })
 }
 
-/// Extracts the token from pasted text. An email client may have wrapped or quoted it, so only the
-/// checksum shows where it ends.
+/// Extracts the token from pasted text. An email client may have wrapped or quoted the token, so
+/// its pieces are joined until the checksum matches.
 ///
 /// # Errors
 /// If the text has no token, or not a complete one.
@@ -188,10 +188,10 @@ impl JoinToken {
         text
     }
 
-    /// Parses a token. The name of the variable may precede it, as in the printed line.
+    /// Parses a token. It may be preceded by `SIDECAR_JOIN=`, as in a printed join line.
     ///
     /// # Errors
-    /// If the text is no token, or not a complete one.
+    /// If the text is not a token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         Self::parse_as(HOST_LINE_FLAG, text)
     }

@@ -24,7 +24,8 @@ use crate::{
 };
 
 /// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
-/// could keep fetching new keys with it after its own key was retired.
+/// could use the invitation to fetch new gossip keys even after the key it was given had been
+/// retired.
 const INVITATION_REUSE_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
@@ -185,9 +186,9 @@ impl TrustState {
         Ok(())
     }
 
-    /// Redeems for `peer` an invitation that this host (`own`) created, and from then on treats the
-    /// peer as having the gossip keys. For a short time the peer may redeem it again, in case it
-    /// lost the response or its first request was a trial join.
+    /// Redeems an invitation that this host (`own`) created, on behalf of `peer`. From then on the
+    /// peer is treated as having the gossip keys. The peer may redeem the invitation again for a
+    /// short time, in case it lost the response or its first request was only a trial join.
     pub(crate) fn redeem_invitation(
         &mut self,
         own: Fingerprint,
@@ -225,8 +226,9 @@ impl TrustState {
         Ok(())
     }
 
-    /// Adopts the keys and roster received for an invitation, unless they are outdated because the
-    /// inviter has missed a change. Returns whether they were adopted.
+    /// Adopts the keys and roster that the inviter sent in return for an invitation. They are
+    /// ignored if this host already knows their primary key, as happens when the inviter has missed
+    /// a key change. Returns whether they were adopted.
     pub(crate) fn adopt_from_inviter(&mut self, granted: Self) -> bool {
         let is_new = !self.document.is_known_key(granted.document.primary());
         if is_new {
@@ -265,9 +267,9 @@ impl TrustState {
         }
     }
 
-    /// Marks the keys of `other` as compromised if `other` has missed an expulsion, because it may
-    /// have given its keys to the expelled host. Keys that are also valid in `self` are exempt: a
-    /// new host gets those from its join line, before it can learn of any expulsion.
+    /// If `other` has missed an expulsion, marks its keys as compromised, because `other` may have
+    /// given them to the expelled host. Keys that are also valid in `self` are not marked: a new
+    /// host gets those keys from its join line, before it can learn of any expulsion.
     fn mark_compromised(&mut self, other: &Self) {
         let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
         let foreign = other.document.keys().filter(|key| !is_ours(key));
@@ -279,7 +281,8 @@ impl TrustState {
         }
     }
 
-    /// Expels the hosts with these keys, and cancels all invitations that could still admit one.
+    /// Expels the hosts whose host keys have these `fingerprints`. Also cancels all invitations
+    /// that have uses left, since an expelled host could use one to return.
     pub(crate) fn expel(
         &mut self,
         id: Id,
@@ -320,9 +323,9 @@ impl TrustState {
         self.roster.apply_expulsions();
     }
 
-    /// Returns the next key document in the rotation that follows an expulsion, or `None` once no
-    /// valid key is compromised. Distribute it only after all hosts have the current keys.
-    /// `new_key` is used if this step adds a key.
+    /// Returns the next key document in the key rotation that follows an expulsion, or `None` once
+    /// no valid key is compromised. The caller must distribute the returned document only after all
+    /// hosts have the current one. `new_key` is used if this step adds a key.
     pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {

@@ -32,7 +32,8 @@ impl SimulatedCluster {
     /// wrong records.
     pub(super) fn count_wrong_records(&self) -> WrongRecordCounts {
         let truth = self.actual_statuses();
-        // Equal digests mean equal live records, so one snapshot of each digest is enough.
+        // Hosts with equal catalog digests have equal live records, so check only one catalog per
+        // digest.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();
         for (_, host) in self.running_hosts() {
             let snapshot = host.snapshot();

@@ -83,7 +83,7 @@ pub(super) struct HostSettings {
     pub(super) clock: WallClock,
     /// Seeds to join after a restart.
     pub(super) seeds: Rc<[SocketAddr]>,
-    /// Recorder of the changes that this host receives.
+    /// Shared tracker to which this host reports the arrival of each change.
     pub(super) watch: Rc<RefCell<SpreadTracker>>,
 }
 
@@ -143,7 +143,7 @@ impl SimulatedHost {
         &self.core
     }
 
-    /// Merges a state that this host has fetched.
+    /// Merges a catalog state that this host has fetched from a peer.
     #[cfg(test)]
     pub(super) fn merge_fetched(
         &mut self,
@@ -182,7 +182,8 @@ impl SimulatedHost {
         self.execute_actions(now.monotonic, node)
     }
 
-    /// Announces tombstones for all services of this host; the node must leave next.
+    /// Announces tombstones for all services of this host. The caller must then make the node leave
+    /// the cluster.
     pub(super) fn announce_leave(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
         self.core.deregister_all(self.clock.now(now));
         self.execute_actions(now, node)

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use memberlist::sim::Faults;
 use serde::Serialize;
 
-/// Maximum number of hosts, limited by the gossip.
+/// Maximum number of simulated hosts. It stays below the size limit of the gossip member table.
 const HOSTS_MAX: i64 = 16_000;
 /// Maximum number of services per host.
 const SERVICES_MAX: i64 = 10_000;
@@ -63,7 +63,8 @@ impl Options {
             .unwrap_or_else(|| Duration::from_secs(default))
     }
 
-    /// Returns the number of hosts in the smaller part of an initial partition.
+    /// Returns the number of hosts that start cut off from the rest of the cluster. This is 0
+    /// except in the scenario `reunion`.
     pub fn partitioned_hosts(&self) -> usize {
         match self.scenario {
             Scenario::Reunion => (self.hosts * self.smaller_part / 100).max(1) as usize,
@@ -141,7 +142,7 @@ pub enum Scenario {
     Reunion,
 }
 
-/// Returns the name of a value on the command line.
+/// Returns the word that selects this enum value on the command line.
 pub fn value_name(value: &impl ValueEnum) -> String {
     let word = value.to_possible_value();
     word.map_or_else(String::new, |word| word.get_name().to_owned())

@@ -25,9 +25,11 @@ const SPREAD_PANEL_TOP_Y: f64 = 110.0;
 const TRAFFIC_PANEL_TOP_Y: f64 = 420.0;
 const PANEL_HEIGHT: f64 = 230.0;
 
-/// The shares of hosts whose arrival times are printed, each with its label.
+/// Shares of hosts, each with its label. For each share, the plot prints how long a change takes to
+/// reach that many hosts.
 const LABELLED_HOST_SHARES: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
-/// Maximum number of points in a line of the traffic panel: more cannot be told apart.
+/// Maximum number of points in a line of the traffic panel. More points would be too close together
+/// to see.
 const TRAFFIC_LINE_POINTS_MAX: usize = 400;
 
 /// A line in a panel: its CSS class, and its points as values of the axes.

@@ -25,7 +25,7 @@ pub(super) struct Progress<W> {
     phase: &'static str,
     /// Virtual time and wall clock time at the start of the phase.
     phase_start: (Duration, Duration),
-    /// Wall clock time of the last line.
+    /// Wall clock time at which the progress line was last printed.
     drawn: Duration,
 }
 

@@ -27,7 +27,7 @@ pub struct Report {
     pub settings: RunSettings,
     /// The phases in which the scenario waited for an event, in order.
     pub phases: Vec<Phase>,
-    /// Spread of the changes; `None` if the scenario makes none.
+    /// How fast the changes reached the hosts; `None` if the scenario makes no changes.
     pub spread: Option<SpreadStats>,
     /// Traffic over the run, ordered by time.
     pub traffic: Vec<TrafficSample>,
@@ -114,9 +114,9 @@ pub struct SpreadStats {
     /// The change that took longest to reach half of the hosts; among equals, the one with the
     /// latest last arrival. `None` if there were no changes.
     pub slowest_change: Option<SlowestChange>,
-    /// Share of hosts that have received a change, by the time since the change; mean over all
-    /// changes. Starts at a share of 0, rises, and has a point at the first time with 50 %, 99 %
-    /// and 99.9 %.
+    /// Points of the curve that gives the share of hosts that have received a change, over the time
+    /// since the change. The shares are averaged over all changes. The curve starts at a share of
+    /// 0, and includes the points at which 50 %, 99 % and 99.9 % are first reached.
     pub curve: Vec<CurvePoint>,
 }
 
@@ -149,11 +149,11 @@ pub struct Quantiles {
 pub struct SlowestChange {
     /// The change's number, counting from 0.
     pub change: usize,
-    /// Milliseconds until half of the hosts had received it; `None` if fewer ever did.
+    /// Milliseconds until half of the hosts had received the change; `None` if fewer ever did.
     pub p50_ms: Option<f64>,
-    /// Milliseconds until its last arrival; `None` if no host received it.
+    /// Milliseconds until the change last arrived at a host; `None` if no host received it.
     pub last_ms: Option<f64>,
-    /// Number of hosts that never received it.
+    /// Number of hosts that never received the change.
     pub missing: u64,
 }
 
@@ -175,7 +175,7 @@ pub struct TrafficSample {
     pub bytes_per_host_per_s: LoadDistribution,
 }
 
-/// Distribution of a load over the hosts.
+/// Distribution of the send rate over all hosts, in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct LoadDistribution {
     /// Mean over hosts.
@@ -187,8 +187,9 @@ pub struct LoadDistribution {
 }
 
 impl TrafficSample {
-    /// Returns the sample of a window of length `window` that ends at `at`, from the bytes that
-    /// each host sent in it; `None` without hosts or time. Reorders `bytes_by_host`.
+    /// Builds the sample for a time window of length `window` that ends at `at`. `bytes_by_host`
+    /// holds the bytes that each host sent in the window, and is reordered. Returns `None` if there
+    /// are no hosts or the window is empty.
     pub fn from_window(at: Duration, window: Duration, bytes_by_host: &mut [u64]) -> Option<Self> {
         if window.is_zero() || bytes_by_host.is_empty() {
             return None;

@@ -14,7 +14,8 @@ use super::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-/// How often to check for the expected event, and to report progress.
+/// Step by which virtual time advances. After each step, the scenario reports progress and checks
+/// for the event that it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of instances that change in the `churn` scenario.
 const CHURN_INSTANCES: usize = 100;
@@ -27,7 +28,8 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
 const PARTITION_DURATION: Duration = Duration::from_secs(5);
 
-/// Receives the name of the current phase and the virtual time, after each step.
+/// Callback that is given the name of the current phase and the elapsed virtual time after each
+/// step.
 pub(super) type OnProgress<'a> = &'a mut dyn FnMut(&'static str, Duration);
 
 /// Runs the scenario of `options` on this cluster. Returns the timed phases and the traffic over
@@ -78,7 +80,8 @@ struct ScenarioRun<'a> {
     traffic: Vec<TrafficSample>,
     /// Time of the last traffic sample.
     sampled: Duration,
-    /// Whether a partition of the network profile is active.
+    /// Whether the cluster is currently split by the periodic partition of the network profile
+    /// `partition`.
     is_partitioned: bool,
     /// Whether the scenario controls partitions itself, instead of the network profile.
     controls_partitions: bool,
@@ -256,7 +259,8 @@ impl ScenarioRun<'_> {
         self.wait_until(name, limit, SimulatedCluster::has_converged);
     }
 
-    /// Waits for an event, and records the time it took.
+    /// Runs the simulation until `done` returns `true` or `limit` has passed, and records the time
+    /// taken as a [`Phase`] called `name`.
     fn wait_until(
         &mut self,
         name: &'static str,
@@ -289,7 +293,8 @@ impl ScenarioRun<'_> {
         }
     }
 
-    /// Starts and ends the partitions of the network profile.
+    /// With the network profile `partition`, starts or ends its periodic partition when that is
+    /// due.
     fn update_partition(&mut self) {
         if self.options.network != NetworkProfile::Partition || self.controls_partitions {
             return;

@@ -26,11 +26,11 @@ const CLUSTER_NAME: &str = "simulated";
 /// The correct wall clock time at the start: 2026-01-01T00:00:00Z, in seconds since 1970.
 const START_UNIX_SECONDS: u64 = 1_767_225_600;
 
-/// Offset of the simulation's start from the real clock. It leaves room for host state that is
-/// dated before the start.
+/// How far in the future the simulation's start `Instant` lies. Some host state is dated before the
+/// start, and this offset keeps those earlier instants representable.
 const TIME_BEFORE_START: Duration = Duration::from_secs(2 * 3600);
 
-/// Maximum number of seed hosts, which are the first ones.
+/// Maximum number of seed hosts. The hosts with the lowest IDs are the seeds.
 pub(super) const SEED_HOSTS_MAX: usize = 3;
 
 /// A simulated cluster: hosts with services on a virtual network.
@@ -174,8 +174,8 @@ impl SimulatedCluster {
             .filter_map(|(id, _)| Some((id, self.network.application(id)?)))
     }
 
-    /// Changes the services of a host. If `watched`, the new record of `instance` is expected to
-    /// reach all running hosts from now on.
+    /// Lets `change` edit the services of a host. If `measure_spread` is set, starts measuring how
+    /// long the new record of `instance` takes to reach all other running hosts.
     pub(super) fn change_services(
         &mut self,
         id: HostId,
@@ -202,8 +202,9 @@ impl SimulatedCluster {
         }
     }
 
-    /// Changes the result of a health check: alive, unhealthy, unknown, and alive again. With three
-    /// states, a host that missed one change still sees the next one as a change.
+    /// Moves an instance to the next health status in the cycle alive, unhealthy, unknown. The
+    /// cycle has three states so that a host that missed one change still sees the next one as a
+    /// change.
     pub(super) fn change_health(&mut self, id: HostId, service: usize, measure_spread: bool) {
         let instance = instance_id(id, service);
         self.change_services(id, &instance, measure_spread, |own| {
@@ -271,7 +272,8 @@ pub(super) fn instance_id(host: HostId, service: usize) -> String {
     format!("{host:06x}{service:06x}")
 }
 
-/// Returns an initial service of a host.
+/// Returns the record of an instance that a host runs at the start of the simulation. `service` is
+/// the number of its service.
 pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp) -> Service {
     let [_, _, high, low] = (host as u32 + 1).to_be_bytes();
     Service {

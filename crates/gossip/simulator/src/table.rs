@@ -8,7 +8,7 @@ use super::{
     units,
 };
 
-/// Width of a table with five columns.
+/// Maximum width of a table row in characters. Tables with five value columns use all of it.
 const TABLE_CHARS_MAX: usize = 80;
 /// Width of the name column in tables with fewer than five columns.
 const NAME_COLUMN_WIDTH: usize = 44;

@@ -35,13 +35,14 @@ impl SpreadTracker {
         }
     }
 
-    /// Returns the spread of all watched changes.
+    /// Returns statistics on how fast the tracked changes reached the hosts.
     pub(super) fn spread(&self) -> Option<SpreadStats> {
         self.recorder.spread()
     }
 
-    /// Expects this record, just written by its own host, to reach each host whose entry in
-    /// `awaited` is `true`. Changes beyond the recorder's limit are not watched.
+    /// Starts tracking a record that its own host has just written. The record is expected to reach
+    /// each host whose entry in `pending_hosts` is `true`. Once the recorder has reached its limit
+    /// of changes, further records are not tracked.
     pub(super) fn expect_record(
         &mut self,
         record: &Service,
@@ -63,7 +64,7 @@ impl SpreadTracker {
         });
     }
 
-    /// Records that a host lists this record.
+    /// Records that `record` has arrived in the catalog of `host` at the time `at`.
     pub(super) fn record_arrival(&mut self, host: HostId, record: &Service, at: Duration) {
         if self.pending.is_empty() {
             return;

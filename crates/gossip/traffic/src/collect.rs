@@ -15,12 +15,14 @@ use sys::task::run_blocking_work;
 use crate::{HostTraffic, TrafficQuery, TrafficSummary, report::HostReport};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum time between two traffic summaries. In a large cluster, [`REFRESH_INTERVAL_PER_HOST`]
-/// times the number of peers applies instead. A query takes less than 0.5 ms of CPU time.
+/// Minimum time between two traffic summaries. In a large cluster, the minimum is
+/// [`REFRESH_INTERVAL_PER_HOST`] times the number of peers instead. That keeps the CPU load low, as
+/// querying one peer takes less than 0.5 ms of CPU time.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
-/// Maximum average bandwidth for the peers' responses, before compression; the refresh interval
-/// grows to stay below it. The summary sent to the web page is smaller than the responses.
+/// Limit on the average bandwidth for the peers' responses, before compression. The refresh
+/// interval grows to stay below it. This also bounds the traffic to the web page, because a summary
+/// is smaller than the responses it is made from.
 const RESPONSE_BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
 const QUERY_WIRE_BYTES: usize = 1000;
@@ -28,7 +30,8 @@ const QUERY_WIRE_BYTES: usize = 1000;
 /// Each queried member, with its undecoded traffic report or the error.
 pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
-/// A traffic query to another agent. Its JSON key selects the [`QueryTopic`].
+/// A traffic query as it is sent to another agent. The receiver recognises its [`QueryTopic`] by
+/// the JSON key `traffic`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerTrafficQuery {
     traffic: TrafficQuery,
@@ -108,7 +111,8 @@ impl ClusterTraffic {
         self.ask_members(from, query, members).await
     }
 
-    /// Returns each member's response or error; empty without gossip.
+    /// Sends the query to `members`, and returns each one's response or error. Returns an empty
+    /// list if there is no gossip handle.
     pub(crate) async fn ask_members(
         &self,
         from: &str,
@@ -126,13 +130,13 @@ impl ClusterTraffic {
     }
 }
 
-/// Returns why the calls of a former member are missing; `None` if it cannot have made any in the
-/// window.
+/// Returns the reason to show for the missing calls of a former member. Returns `None` if that host
+/// cannot have made any calls since `window_start`.
 fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
-        // A dead host's proxy may still serve clients, if only its agent is down or the host is
-        // behind a partition.
+        // Always report a dead host as missing. Its proxy may still serve clients, if only its
+        // agent is down or the host is behind a partition.
         Departure::Dead => Some("it is dead"),
         Departure::Left => {
             let last_contact = host.last_heard.unwrap_or(host.since);
@@ -149,7 +153,7 @@ fn decode_response(response: Result<Box<RawValue>, JoinError>) -> Result<HostRep
     sys::json::decode(response.get()).map_err(|_| "malformed response".to_owned())
 }
 
-/// Returns the bytes that one summary costs the network.
+/// Returns how many bytes are sent over the network to produce and deliver one summary.
 fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
     let responses = peers
         .iter()

@@ -1,8 +1,8 @@
-//! Follow-up query for the instances of services with errors.
+//! A second traffic query, which fetches per-instance stats for the services that have errors.
 //!
-//! To keep responses short, a host includes instances only for services for which it has seen
-//! errors itself. The sum would then lack the other hosts' successful calls, and make the instances
-//! look worse than they are.
+//! To keep responses short, a host includes per-instance stats only for services for which it has
+//! seen errors itself. Without the second query, the summary would lack the successful calls of the
+//! other hosts, and make the instances look worse than they are.
 
 use std::collections::BTreeSet;
 

@@ -48,7 +48,7 @@ pub(crate) fn report_from_sample(sample: &DataPlaneSample) -> Vec<GuestCalls> {
         .collect()
 }
 
-/// The guest reports that a member has received.
+/// The traffic reports that this member has received from its guests.
 #[derive(Debug, Default)]
 pub(crate) struct GuestReports {
     /// Reported calls that have not been added to a sample yet.
@@ -67,7 +67,8 @@ impl GuestReports {
         }
     }
 
-    /// Returns the names of the connected guests. Several machines may use one invitation.
+    /// Returns the distinct names of the connected guests. Several machines may share a name,
+    /// because they may use the same invitation.
     pub(crate) fn names(&self) -> Vec<String> {
         let names = BTreeSet::from_iter(self.connected.values().map(|(name, _)| name.as_str()));
         names.into_iter().map(str::to_owned).collect()
@@ -98,7 +99,7 @@ impl GuestTraffic {
         }
     }
 
-    /// Records a report.
+    /// Records the calls and open connections that the guest has reported.
     pub fn add(&self, report: &[GuestCalls]) {
         let caller = |total: u32, open: u32| CallerRow {
             kind: CallerKind::Host,

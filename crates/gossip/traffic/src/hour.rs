@@ -1,4 +1,5 @@
-//! Calls of the last hour on one host, in slices of time that are merged as they age. Pure.
+//! The calls that one host made in the last hour, kept in time slices that are merged as they age.
+//! No I/O.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -9,7 +10,8 @@ use crate::{
     table::{ServiceRow, TrafficTable},
 };
 
-/// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
+/// Maximum memory for all time slices of a history, in bytes. Beyond it, the oldest slices are
+/// dropped before they are an hour old.
 const HISTORY_BYTES_MAX: usize = 16 << 20;
 /// The part of [`HISTORY_BYTES_MAX`] that per-instance stats may use. Beyond it, the oldest slices
 /// drop those stats, which leaves memory for their per-caller counts.
@@ -23,7 +25,8 @@ const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::ZERO, Duration::from_secs(2)),
 ];
 
-/// The last hour of one host's calls, as time slices. Clones share the tables.
+/// One host's calls in the last hour, divided into time slices. Cloning is cheap, because the
+/// slices' tables are shared.
 #[derive(Debug, Clone)]
 pub(crate) struct TrafficHistory {
     /// Contiguous time slices, oldest first.
@@ -32,7 +35,7 @@ pub(crate) struct TrafficHistory {
     pub(crate) end: Instant,
     /// Gauges from the last sample: open connections, overdue requests and closed ports.
     open: Arc<TrafficTable>,
-    /// Why a data plane could not be read for the last sample.
+    /// The error, if a data plane could not be read for the last sample.
     pub(crate) last_error: Option<String>,
 }
 
@@ -168,7 +171,8 @@ impl TrafficHistory {
         }
     }
 
-    /// Iterates over the slices, newest first, each with how long before the last sample it ended.
+    /// Iterates over the slices, newest first. Each comes with its age: the time from the slice's
+    /// end to the last sample.
     fn newest_first(&self) -> impl Iterator<Item = (Duration, &TimeSlice)> {
         self.slices.iter().rev().scan(Duration::ZERO, |age, slice| {
             Some((std::mem::replace(age, *age + slice.length), slice))

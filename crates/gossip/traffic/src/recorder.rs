@@ -44,7 +44,8 @@ const ON_DEMAND_INTERVAL_PER_SAMPLING_TIME: u32 = 5;
 const CALLER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a probe waits for a new sample; longer than the data planes' own timeouts.
+/// How long [`HostTraffic::probe_data_planes`] waits for a new sample. It is longer than the data
+/// planes' own timeouts, so that a hung data plane is reported in time.
 const DATA_PLANE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handle to this host's recorded traffic. Clones share the data.
@@ -66,8 +67,8 @@ pub struct Recorder {
     pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Handle for reading the call counters of this host's data planes.
     pub planes: Reports,
-    /// On a guest: the channel that takes each sample's call counts, to be sent to the member.
-    /// Reports are dropped if the channel is full.
+    /// Only set on a guest: the channel through which each sample's call counts are sent to the
+    /// member that the guest is connected to. Reports are dropped if the channel is full.
     pub member_tx: Option<mpsc::Sender<Vec<GuestCalls>>>,
 }
 
@@ -127,7 +128,8 @@ impl HostTraffic {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
         self.request_sample();
-        // A sample that began before the request would miss the latest calls.
+        // Wait for a sample that began after this request. An earlier one would miss the latest
+        // calls.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
         let _ = timeout(within, reading).await;
     }
@@ -167,7 +169,8 @@ impl Recorder {
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.record(began, sample));
-            // The wait may last a minute, and must not keep old views in memory.
+            // Drop these before the wait, which may last a minute, so that outdated views do not
+            // stay in memory.
             drop((calls, view, newest));
             self.wait_until_next_sample(&traffic, began, took, has_host_network)
                 .await;
@@ -221,8 +224,8 @@ impl Recorder {
             () = sleep_until(began + interval) => {}
             () = sample_requested => {}
             // Sample at once when the first host-network container starts or the last one stops,
-            // because the proxy learns of that only through a sample. The future returns `false` if
-            // discovery has stopped.
+            // because the proxy is told whether such containers exist only when it is sampled. This
+            // branch is disabled if discovery has stopped, as the future then returns `false`.
             true = host_network_changed => {}
         }
     }
@@ -255,8 +258,8 @@ fn empty_caller_row(kind: CallerKind, name: &str) -> CallerRow {
     }
 }
 
-/// Groups calls by service and caller: those since the last sample go into `calls`, the current
-/// state into `open`.
+/// Groups call counts by service and caller. Calls since the last sample go into the sample's
+/// `calls` table. Open connections and waiting requests go into its `open` table.
 fn build_sample(
     calls: &[SourceCallCounts],
     containers: &CallerIndex,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::table::ServiceRow;
 
-/// The time windows that a summary can cover, as (name, seconds). The choice is small so that API
+/// The time windows that a summary can cover, as (name, seconds). There are only a few, so that API
 /// clients can share cached summaries.
 pub const SUMMARY_WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
 /// Time between two points of a service's call rate curve, which has [`RATE_CURVE_POINTS`] points.
@@ -20,14 +20,15 @@ pub struct TrafficQuery {
     pub window_seconds: u64,
     /// If set, only calls to this service are reported.
     pub service: Option<String>,
-    /// Services whose instances are wanted, in addition to `service` and those with errors on the
-    /// responding host.
+    /// Further services for which per-instance stats are requested. Those stats are always included
+    /// for `service`, and for services with errors on the responding host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) instances_of: BTreeSet<String>,
 }
 
 impl TrafficQuery {
-    /// Creates a request for the calls of the last seconds, to one service or to all.
+    /// Creates a query for the calls in the last `window_seconds`, either to `service` or, if that
+    /// is `None`, to all services.
     pub fn new(window_seconds: u64, service: Option<String>) -> Self {
         Self {
             window_seconds,

@@ -40,7 +40,8 @@ pub struct TrafficSummary {
     pub services: Vec<ServiceTraffic>,
 }
 
-/// A host's contribution to the summary, which is the calls made by its clients.
+/// How completely the summary covers one host. Each host reports the calls that its own clients
+/// made.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TrafficHost {
@@ -86,7 +87,8 @@ pub struct ServiceTraffic {
     /// fail; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
-    /// Errors that a data plane cannot see. Each phrase completes "Errors of this service do not include …".
+    /// Descriptions of the kinds of errors that a data plane cannot detect for this service. Each
+    /// is a phrase that completes the sentence "Errors of this service do not include …".
     pub unseen_errors: Vec<String>,
     /// Requests that have been waiting for a response for over a second. The percentiles include
     /// their time so far.
@@ -196,7 +198,8 @@ impl TrafficSummary {
         let mut instance_rates = HashMap::new();
         for report in responses.iter().flat_map(|(_, report)| report) {
             table.add(&report.services);
-            // Each host covers a different period, so add up the rates rather than the totals.
+            // Each host's report covers a period of different length, so compute the rates per host
+            // and add them up, instead of dividing the summed totals.
             for row in &report.services {
                 for caller in &row.callers {
                     let rate = rates.entry((&*row.name, caller.kind, &*caller.name));
@@ -235,9 +238,9 @@ impl TrafficHost {
         let empty = HostReport::default();
         let report = response.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
-        // Report missing latencies only if some callers are unknown, because only data planes that
-        // cannot identify callers fail to measure latency. On the others, a missing latency just
-        // means that the response has not begun yet.
+        // Report missing latencies only if some callers are unknown. The data planes that cannot
+        // measure latency are exactly those that cannot identify callers. On any other data plane,
+        // a missing latency just means that the response has not begun yet.
         let is_untimed = |row: &ServiceRow| {
             let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
             let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;

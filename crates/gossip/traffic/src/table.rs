@@ -1,6 +1,7 @@
-//! Calls by service and caller. Pure. Tables of different times or hosts add up.
+//! Tables of call counts by service and caller. Tables from different times or hosts can be added
+//! together. No I/O.
 //!
-//! The rows are also part of the responses between agents: keys may be added, but never changed.
+//! The rows are also sent between agents as JSON, so keys may be added, but never changed.
 
 use proxy::calls::{CallUnit, Histogram, UndetectableErrors};
 use schemars::JsonSchema;
@@ -21,7 +22,8 @@ pub(crate) struct ServiceRow {
     pub(crate) latency: Histogram,
     /// Call counts per caller, sorted by the caller's kind and name.
     pub(crate) callers: Vec<CallerRow>,
-    /// Call rates over the last ten minutes; only set in responses.
+    /// Calls per second over the last ten minutes, oldest first. Only set in a host's response to a
+    /// traffic query.
     pub(crate) curve: Vec<f32>,
     /// Kinds of errors that the data planes cannot detect. Older agents do not send this field.
     #[serde(default = "default_undetectable_errors")]
@@ -66,8 +68,8 @@ fn is_zero(count: &u64) -> bool {
 pub(crate) struct CallerRow {
     pub(crate) kind: CallerKind,
     pub(crate) name: String,
-    /// Whether the host is a guest. A flag rather than a new `kind`, which older agents would read
-    /// as unknown.
+    /// Whether the calling host is a guest. This is a flag rather than a new [`CallerKind`],
+    /// because older agents would read a new kind as unknown.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) guest: bool,
     pub(crate) total: u64,
@@ -111,7 +113,7 @@ impl TrafficTable {
         self.0
     }
 
-    /// Returns the row of a service, an empty one if it is new.
+    /// Returns the row of a service, inserting an empty row if there is none.
     pub(crate) fn row_or_insert(&mut self, name: &str, unit: CallUnit) -> &mut ServiceRow {
         let position = self.0.binary_search_by(|row| row.name.as_str().cmp(name));
         let row = find_or_insert(&mut self.0, position, || ServiceRow {
@@ -142,7 +144,7 @@ impl TrafficTable {
         }
     }
 
-    /// Removes the instances of all services but the wanted ones.
+    /// Removes the per-instance rows of every service for which `is_wanted` returns `false`.
     pub(crate) fn retain_instances(&mut self, is_wanted: impl Fn(&ServiceRow) -> bool) {
         for row in self.0.iter_mut().filter(|row| !is_wanted(row)) {
             row.instances = Vec::new();

@@ -1,4 +1,5 @@
-//! Calls and errors of this host's clients since the start of the agent, for metrics. Pure.
+//! Counts the calls and errors of this host's clients since the agent started, for the metrics. No
+//! I/O.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -23,7 +24,8 @@ pub struct ServiceTotals {
 pub(crate) struct TotalsByService(pub(crate) BTreeMap<String, ServiceTotals>);
 
 impl TotalsByService {
-    /// Adds a sample, and forgets the services that have neither an entry in it nor a route.
+    /// Adds the call counts of one sample. Forgets the services that neither appear in the sample
+    /// nor have a route.
     pub(crate) fn record(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
         let mut current: HashSet<_> = routed_services(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));

@@ -23,7 +23,8 @@ pub struct AgentStatus {
     /// Current problems of this agent, one sentence each.
     #[serde(default)]
     pub trouble: Vec<String>,
-    /// Number of the problems in `/api/v2/local`; missing for an agent without that list.
+    /// Number of problems listed by `/api/v2/local`; missing if the agent does not provide that
+    /// list.
     pub problems: Option<usize>,
 }
 

@@ -17,7 +17,7 @@ pub struct DrainResponse {
     pub hostname: String,
     #[schemars(with = "Status")]
     pub status: InstanceStatus,
-    /// End of the drain, if it has one.
+    /// Time at which the drain ends; null if it has no end time.
     pub until: Option<Timestamp>,
     /// Which hosts have acknowledged the command; null for a request without `wait`.
     pub applied: Option<HostAcknowledgements>,
@@ -35,8 +35,8 @@ pub struct DrainResponse {
     pub connections: Option<usize>,
 }
 
-/// State of this host's request for a service's deploy lock, which lets it replace the service's
-/// containers.
+/// Result of this host's request for a service's deploy lock. The host that has the lock may
+/// replace the service's containers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Turn")]
 pub struct DeployLockResponse {
@@ -48,8 +48,8 @@ pub struct DeployLockResponse {
     pub reason: Option<String>,
 }
 
-/// State of a service's hold. A hold keeps traffic away from the service's new instances on this
-/// host.
+/// Whether a service has a traffic hold on this host. A hold keeps traffic away from the service's
+/// new instances on this host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hold")]
 pub struct TrafficHoldState {
@@ -64,13 +64,13 @@ pub struct HostDrainResponse {
     pub hostname: String,
     /// Whether the host is drained now.
     pub drained: bool,
-    /// End of the drain, if it has one.
+    /// Time at which the drain ends; null if it has no end time.
     pub until: Option<Timestamp>,
     /// Whether the change is on disk, so that it lasts through a restart of the agent or the host.
     pub saved: bool,
     /// Instances of the host that have a ServicePort.
     pub instances: Vec<HostDrainInstance>,
-    /// The services of these instances that now have no healthy instance on any host.
+    /// Names of the services in `instances` that now have no healthy instance on any host.
     pub down: Vec<String>,
     pub applied: HostAcknowledgements,
 }
@@ -86,7 +86,7 @@ pub struct HostDrainInstance {
     /// Number of TCP connections that were still open at the end of a drain. Null if the agent
     /// cannot see them, and after an undrain.
     pub connections: Option<usize>,
-    /// Up to four client addresses of those open connections.
+    /// Up to four client addresses of the connections counted in `connections`.
     pub clients: Vec<IpAddr>,
 }
 

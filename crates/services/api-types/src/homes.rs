@@ -18,7 +18,8 @@ pub struct Homes {
     pub silent: Vec<String>,
 }
 
-/// The host that has the data of a service, and gets all its callers.
+/// A service's home: the host that holds the service's data, and to which all calls to the service
+/// are routed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Home {
     /// The service's name, as `PROJECT/SERVICE`.
@@ -26,12 +27,13 @@ pub struct Home {
     pub host: String,
     /// Whether `host` is currently a cluster member.
     pub is_member: bool,
-    /// Sequence number of the decision that chose this home. The highest one applies.
+    /// Sequence number of the decision that chose this home. Of several decisions for one service,
+    /// the one with the highest number applies.
     pub generation: u64,
     /// Why this host was chosen: `first-start`, `oldest`, `rename`, `move`, `restore` or `command`.
     #[schemars(with = "String")]
     pub reason: HomeReason,
-    /// Time of the decision, on the host that made it.
+    /// When this home was chosen, by the clock of the host that chose it.
     pub since: String,
     /// Other hosts that were chosen as the home during a network partition, and were overruled.
     /// They may have accepted writes.
@@ -57,8 +59,8 @@ pub struct HomeChange {
     pub host: Option<String>,
     /// The host that was the service's home before the command.
     pub previous: Option<String>,
-    /// Agents that did not respond, or could not store the decision. They learn it later from the
-    /// others.
+    /// Agents that did not respond, or could not store the new home. They learn of it later from
+    /// the other agents.
     pub unconfirmed: Vec<String>,
     /// Members with an agent older than 0.5.0, which cannot apply the decision.
     pub older_agents: Vec<String>,

@@ -71,7 +71,8 @@ pub struct Instance {
 pub struct InstanceProject {
     /// Name of the project.
     pub name: String,
-    /// The services in the project's Compose file. Those that were added later may be missing.
+    /// Names of the services in the project's Compose file. Services that were added to the file
+    /// after this instance was deployed may be missing.
     pub services: Vec<String>,
     /// Whether the instance stores data on its host.
     pub data: bool,
@@ -85,8 +86,8 @@ pub struct Port {
     #[serde(rename = "type")]
     pub kind: Transport,
     pub port: u16,
-    /// The ServicePort; 0 if there is none. A private port without one is a named port, which
-    /// stand-ins forward to.
+    /// The ServicePort; 0 if there is none. A private port without a ServicePort is called a named
+    /// port: clients reach it by the service's name, through a stand-in.
     pub service_port: u16,
     pub ip: String,
     /// How a private port (one whose address is only valid on its own host) is reached; missing for
@@ -155,7 +156,7 @@ pub fn proxy_mode_of(service: &Service) -> Mode {
 }
 
 impl Instance {
-    /// Converts a catalog record. `snapshot` determines whether its host is dead.
+    /// Converts a catalog record. `snapshot` is used to find out whether the record's host is dead.
     pub fn from_record(snapshot: &Snapshot, record: &Service) -> Self {
         Self {
             down: snapshot.is_lost_with_dead_host(record),
@@ -242,7 +243,8 @@ pub struct InstanceDetail {
     pub instance: Instance,
     /// The instance's health check; only known to the agent on the instance's host.
     pub check: Option<CheckStatus>,
-    /// Whether this agent runs on the instance's host. If not, `check` is null; request it from that host's agent.
+    /// Whether the responding agent runs on the instance's host. If not, `check` is null, and only
+    /// the agent on the instance's host can report it.
     pub check_at_host: bool,
     /// Description of the last failed check of an unhealthy instance, even on another host. Null if
     /// that host does not respond.
@@ -280,11 +282,13 @@ pub struct Container {
     pub status: Option<InstanceStatus>,
 }
 
-/// The service and the containers that a name refers to on the agent's host.
+/// Result of looking up a name, both as a service of the cluster and as a container on the agent's
+/// host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Named")]
 pub struct NameLookupResponse {
-    /// Number of instances of the service with this name, on all hosts and without removed ones.
+    /// Number of instances of the service with this name, across all hosts. Removed instances are
+    /// not counted.
     pub instances: usize,
     /// The container with this name; null if there is none.
     pub container: Option<Container>,

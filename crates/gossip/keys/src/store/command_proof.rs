@@ -21,8 +21,8 @@ const PROOF_TOKEN_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
 const PROOF_CONTENT_BYTES_MAX: u64 = 64 << 10;
 
-/// Proof that a process may change the keys of the agent with this state directory. Valid once, and
-/// until it is dropped.
+/// Proof that a process may change an agent's keys. It is a randomly named file in the agent's
+/// state directory. It can be used once, and only until this value is dropped.
 pub struct CommandProof {
     file: PathBuf,
     /// The proof file's random name, which the command presents to the agent as a token.
@@ -68,7 +68,7 @@ impl fmt::Debug for CommandProof {
 
 impl Drop for CommandProof {
     fn drop(&mut self) {
-        // The agent has removed the file if it has accepted the proof.
+        // Ignore the error: if the agent has accepted the proof, it has already removed the file.
         let _ = fs::remove_file(&self.file);
     }
 }
@@ -87,7 +87,7 @@ pub fn prepare_proof_directory(state: &Path) {
     create_proof_directory(state);
     let proofs = fs::read_dir(state.join(COMMAND_PROOF_DIR_NAME));
     for proof in proofs.into_iter().flatten().flatten() {
-        // The command that created the proof may have just removed it.
+        // Ignore the error: the command that created the proof may have just removed it.
         let _ = fs::remove_file(proof.path());
     }
 }
@@ -103,8 +103,8 @@ pub fn lock_key_commands(state: &Path) -> io::Result<File> {
     Ok(proofs)
 }
 
-/// Consumes the proof with this text, and returns its content; `None` if there is no such proof.
-/// Blocks.
+/// Deletes the proof file whose name is the token `text`, and returns its content; `None` if there
+/// is no such file. Blocks.
 pub fn consume_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so accept only a well-formed proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;

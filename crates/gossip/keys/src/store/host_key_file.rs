@@ -33,7 +33,8 @@ struct HostKeyFile {
     /// Name and address of the host that wrote the file.
     host: (String, IpAddr),
     pair: StoredKeyPair,
-    /// The key pair for a new join line that has not yielded gossip keys yet.
+    /// The key pair generated for a new join line, while that line's cluster has not admitted this
+    /// host yet. It replaces `pair` once gossip keys are stored for the new line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pending: Option<StoredKeyPair>,
 }

@@ -31,7 +31,7 @@ struct JoinLineFile {
 /// If the file exists but cannot be read, or is invalid.
 pub fn read(directory: &Path) -> io::Result<Option<JoinToken>> {
     JOIN_LINE_STATE_FILE.read(directory, |content| {
-        // The parser's message may quote the secret.
+        // Replace the parser's error message, because it may quote the secret.
         let damaged = |_| io::Error::other("it is damaged");
         let file: JoinLineFile = serde_json::from_slice(content).map_err(damaged)?;
         JoinToken::parse(&file.line).map_err(io::Error::other)

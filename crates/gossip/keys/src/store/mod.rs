@@ -39,8 +39,8 @@ use crate::{
     trust::TrustState,
 };
 
-/// Maximum number of detached hosts (followers) recorded as having fetched the current key. Further
-/// ones count as offline.
+/// Maximum number of hosts that are recorded as having fetched the current key themselves, because
+/// members cannot connect to them. Further ones count as offline.
 const SYNCED_FOLLOWERS_MAX: usize = 1024;
 
 /// This agent's gossip keys and roster. Changes are applied to gossip and saved to disk.
@@ -56,10 +56,10 @@ pub struct KeyStore {
     saved: Mutex<SavedKeysAndRoster>,
     /// Names of the members with which the last exchange of gossip keys failed.
     failed_exchange_peers: Mutex<BTreeSet<String>>,
-    /// Notified when a member is added to `missed`.
+    /// Notified when a member is added to `failed_exchange_peers`.
     pub(crate) missed_exchange: Notify,
-    /// Names of the detached hosts (followers) that have fetched the keys, and the primary key at
-    /// that time.
+    /// Names of the hosts that have fetched the keys from this host because members cannot connect
+    /// to them, and the primary key that they received.
     synced_followers: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has. Gossip uses it once this host is expelled.
     isolation_key: Key,
@@ -72,8 +72,8 @@ pub struct KeyStore {
     pub(crate) trial_join: Option<TrialJoinContext>,
     /// Handle of the gossip member; set once gossip has started.
     gossip: OnceLock<Handle>,
-    /// Tells whether this host is a full member or detached. Set once peers start testing whether
-    /// it is reachable.
+    /// Channel that tells whether this host is a full member or detached. It is set once peers
+    /// start testing whether they can reach this host.
     attachment_rx: OnceLock<watch::Receiver<Attachment>>,
 }
 
@@ -112,9 +112,11 @@ pub enum NotMemberError {
 }
 
 impl KeyStore {
-    /// Loads the keys for an agent that starts with `token`, and returns them with the seed of the
-    /// host's pair. Blocks. Without a usable directory, the keys of the token apply again after
-    /// each restart.
+    /// Loads the keys for an agent that starts with `token`. Returns the store and the seed of the
+    /// host's key pair. Blocks.
+    ///
+    /// If the state directory is unusable, nothing is saved, so the agent falls back to the token's
+    /// key after each restart.
     ///
     /// # Errors
     /// If the system has no random numbers.
@@ -179,14 +181,16 @@ impl KeyStore {
         self.trust_tx.borrow().document.clone()
     }
 
-    /// Returns the keys for gossip and tunnels.
+    /// Returns the keys that gossip and tunnels should use. These are the cluster's keys, or a key
+    /// that no other host has if this host was expelled.
     pub fn effective_gossip_keys(&self) -> KeyDocument {
         self.effective_gossip_keys_of(&self.trust_state())
     }
 
-    /// Returns the keys that gossip should use. If this host was expelled, it gets a key that no
-    /// other host has. With the old keys, it could still gossip with a member that has lost its
-    /// state and fallen back to the key in its original join line.
+    /// Returns the keys that gossip should use, given `trust`. If this host was expelled, the
+    /// result is a key that no other host has. The old keys would let an expelled host keep
+    /// gossiping with any member that has lost its state and fallen back to the key in its original
+    /// join line.
     fn effective_gossip_keys_of(&self, trust: &TrustState) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
@@ -219,8 +223,8 @@ impl KeyStore {
         self.gossip.get()
     }
 
-    /// Returns the invitation in the join token, unless this host has already redeemed it or its
-    /// inviter was expelled.
+    /// Returns the invitation in the join token. Returns `None` if the token is not an invitation,
+    /// if this host has already redeemed it, or if the inviter was expelled.
     pub(crate) fn pending_invitation(&self) -> Option<InvitationCredentials> {
         let (roster, invited) = (
             &self.trust_state().roster,
@@ -240,7 +244,8 @@ impl KeyStore {
         self.token.is_invitation && *self.trust_state().document.primary() == self.token.key
     }
 
-    /// Checks that this host may act for its cluster.
+    /// Checks that this host is a cluster member, as commands that change the cluster's keys or
+    /// roster require.
     ///
     /// # Errors
     /// If this host has not been admitted yet, or knows that it was expelled.
@@ -261,8 +266,8 @@ impl KeyStore {
         Some(expulsion.made.clone())
     }
 
-    /// Sets whether this host is asking another cluster for admission. Meanwhile it rejects hosts
-    /// that ask to join its own cluster.
+    /// Sets whether this host is asking another cluster for admission. While it is asking, it
+    /// admits no other host to its current cluster.
     pub fn set_switching_cluster(&self, is_moving: bool) {
         self.is_switching_cluster.store(is_moving, Ordering::SeqCst);
     }
@@ -285,7 +290,8 @@ impl KeyStore {
             || !trust.roster.eq_ignoring_hosts(&Roster::default())
     }
 
-    /// Returns the other members, without expelled ones that gossip is about to remove.
+    /// Returns the other gossip members. Expelled members that gossip has not removed yet are left
+    /// out.
     pub(crate) fn peers(&self) -> Vec<Member> {
         let expelled = self.trust_state().roster.expelled_fingerprints();
         let mut members = self.gossip().map(Handle::members).unwrap_or_default();
@@ -308,7 +314,7 @@ impl KeyStore {
         let _ = self.attachment_rx.set(attachment_rx);
     }
 
-    /// Whether this host is a follower: some members cannot reach it, so it fetches the keys itself
+    /// Whether some or all members cannot connect to this host. Such a host fetches the keys itself
     /// after each change.
     pub(crate) fn is_follower(&self) -> bool {
         let attachment_rx = self.attachment_rx.get();
@@ -332,8 +338,8 @@ impl KeyStore {
             .collect()
     }
 
-    /// Returns the names of the detached hosts (followers) that have fetched the current key from
-    /// this host. They may seem offline, but no longer need an old key.
+    /// Returns the names of the hosts that have fetched the current key from this host, because
+    /// members cannot connect to them. They may seem offline, but no longer need an old key.
     pub(crate) fn synced_followers(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.key_document().primary()) {
@@ -342,7 +348,8 @@ impl KeyStore {
         }
     }
 
-    /// Records that a detached host (a follower) has fetched these keys.
+    /// Records that the host `name`, to which some members cannot connect, has fetched the keys in
+    /// `document`.
     pub(crate) fn record_synced_follower(&self, name: String, document: &KeyDocument) {
         let (names, key) = &mut *lock(&self.synced_followers);
         if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {
@@ -394,8 +401,9 @@ impl KeyStore {
         self.save(Roster::eq);
     }
 
-    /// Saves the keys if they have changed. Also saves the roster, unless `is_current` says that
-    /// the stored one is up to date. Returns whether the keys are on disk now.
+    /// Saves the keys if they have changed. Also saves the roster if `is_current`, which is given
+    /// the stored and the current roster, returns `false`. Returns whether the keys are on disk
+    /// now.
     fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
@@ -416,8 +424,8 @@ impl KeyStore {
             saved.roster = None;
         }
         let TrustState { document, roster } = &*trust;
-        // Write the roster first: after a crash, an agent must not have a new key without the
-        // expulsion that caused it.
+        // Write the roster before the keys. Otherwise a crash in between could leave the agent with
+        // a new key, but without the record of the expulsion that caused the key change.
         if !saved
             .roster
             .as_ref()
@@ -470,8 +478,8 @@ impl KeyStore {
             .filter(|(id, _)| !before.roster.expulsions.contains_key(id))
             .peekable();
         if new.peek().is_some() {
-            // Ban the expelled hosts before installing the keys. Otherwise this host would gossip
-            // about a member that the others have removed.
+            // Ban the expelled hosts before installing the new keys. Otherwise this host would use
+            // the new keys to gossip about an expelled member that the others have already removed.
             self.ban_expelled(gossip, &after.roster);
         }
         for (_, expulsion) in new {

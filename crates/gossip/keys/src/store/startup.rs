@@ -85,8 +85,10 @@ pub(crate) struct StartupKeys {
 }
 
 impl StartupKeys {
-    /// Loads the state from the state directory. Writes nothing, except that a new join line gets a
-    /// new key pair, which is stored next to the current one. Blocks.
+    /// Loads the host's key pair, gossip keys and roster from the state directory. Blocks.
+    ///
+    /// Only the key pair file may be written. In particular, a new join line gets a new key pair,
+    /// which is stored next to the current one.
     pub(crate) fn load(
         directory: &StateDirectory,
         token: &JoinToken,

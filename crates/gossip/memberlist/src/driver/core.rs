@@ -213,7 +213,8 @@ impl CoreTask {
                     self.deliver_events();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
-                // The error concerns an earlier outgoing datagram that was not delivered.
+                // A receive error reports that an earlier outgoing datagram was not delivered, so
+                // keep reading.
                 Err(error) => tracing::debug!(%error, "receiving a datagram"),
             }
         }
@@ -284,7 +285,8 @@ impl CoreTask {
         let mut sent = self.udp.try_send_to(&datagram, to);
         if would_block(&sent) {
             let writable = self.udp.writable();
-            // Ignore a timeout: the second send below then fails just as the first did.
+            // Ignore a timeout. If the buffer is still full, the retry below fails and is handled
+            // as a send failure.
             let _ = tokio::time::timeout(SEND_TIMEOUT, writable).await;
             sent = self.udp.try_send_to(&datagram, to);
         }

@@ -19,7 +19,7 @@ impl EventBacklog {
         self.by_name.is_empty() && self.conflicts.is_empty()
     }
 
-    /// Adds a membership event. Messages and states are ignored.
+    /// Adds a membership or conflict event. `Event::Message` and `Event::RemoteState` are ignored.
     pub(super) fn push(&mut self, event: Event) {
         let name = match &event {
             Event::Joined(member) | Event::Updated(member) | Event::Left(member) => {

@@ -66,8 +66,8 @@ pub trait Delegate: Send + Sync + 'static {
         self.local_state(join)
     }
 
-    /// Returns the reply to `theirs`, the state received from a member. That state is merged only
-    /// afterwards. The default returns the complete state.
+    /// Returns the application state to send in reply to `peer_state`, the state received from a
+    /// member. `peer_state` is merged only after this call. The default returns the complete state.
     fn reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
         let _ = peer_state;
         self.local_state(join)
@@ -76,40 +76,40 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the opening message of a state exchange with `peer` that omits the member tables, or
     /// `None` if the peer does not support that. The default returns `None`.
     ///
-    /// The message must include `members`, the digest of the local member table. The application
-    /// compares the digests and calls [`Handle::exchange_tables`] if they differ.
+    /// The message must include `table_digest`, the digest of the local member table. The
+    /// application compares the digests and calls [`Handle::exchange_tables`] if they differ.
     fn initial_state_without_table(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (peer, table_digest);
         None
     }
 
-    /// Returns the reply if `theirs` is a query sent with [`Handle::query_encrypted`], and `None`
-    /// otherwise. The query arrived encrypted, and the reply is encrypted with the same key. The
-    /// default returns `None`.
+    /// Returns the reply if `peer_state` is a query sent with [`Handle::query_encrypted`], and
+    /// `None` otherwise. The query arrived encrypted, and the reply is encrypted with the same key.
+    /// The default returns `None`.
     fn reply_to_encrypted_query(&self, peer_state: &Bytes) -> Option<Bytes> {
         let _ = peer_state;
         None
     }
 
-    /// Returns the reply to `theirs`, a state that arrived without the sender's member table.
-    /// `members` is the digest of the local member table. `None`, the default, replies with the
-    /// local table anyway.
+    /// Returns the reply to `peer_state`, a state that arrived without the sender's member table.
+    /// `table_digest` is the digest of the local member table. If this returns `None`, as the
+    /// default does, the reply includes the local member table anyway.
     fn reply_without_table(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
         let _ = (peer_state, table_digest);
         None
     }
 
-    /// Whether `theirs` is a query that this node responds to even while detached. Called on the
-    /// async runtime, so it must not block.
+    /// Whether `peer_state` is a query that this node responds to even while detached. Called on
+    /// the async runtime, so it must not block.
     fn responds_when_detached(&self, peer_state: &Bytes) -> bool {
         let _ = peer_state;
         false
     }
 
-    /// Supports long polling: if `theirs` is a [`Handle::fetch_state`] request, returns a future to
-    /// await before replying. The future's output tells whether to reply at all. The application
-    /// must limit the number and duration of these waits. Called on the async runtime, so it must
-    /// not block.
+    /// Supports long polling: if `peer_state` is a [`Handle::fetch_state`] request, returns a
+    /// future that the driver awaits before replying. The future's output tells whether to reply at
+    /// all. The application must limit the number and duration of these waits. This method is
+    /// called on the async runtime, so it must not block.
     fn long_poll(
         &self,
         peer_state: &Bytes,
@@ -214,8 +214,8 @@ pub async fn start_on_shared_port(
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
     let security = Arc::new(SharedEnvelope::new(config.envelope()));
-    // From here on only `SharedEnvelope` holds the keys, so that removing one there removes it
-    // everywhere.
+    // From here on only `SharedEnvelope` holds the keys, so that no copy of a key stays in memory
+    // after it is removed from the keyring.
     config.keyring = None;
 
     let (queue, commands_rx) = CoreQueue::new();
@@ -398,7 +398,7 @@ impl Handle {
     }
 
     /// Sends a query to a member's application, and returns what its
-    /// [`Delegate::reply_without_table`] returns for `question`. Only use this with members that
+    /// [`Delegate::reply_without_table`] returns for `query`. Only use this with members that
     /// support the query.
     ///
     /// # Errors

@@ -48,7 +48,7 @@ impl SharedEnvelope {
         }
     }
 
-    /// Returns the current envelope.
+    /// Returns a copy of the current label and encryption settings.
     pub(super) fn envelope(&self) -> Envelope {
         self.lock().clone()
     }

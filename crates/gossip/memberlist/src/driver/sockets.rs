@@ -16,8 +16,8 @@ const LISTEN_BACKLOG: u32 = 1024;
 /// Attempts to find a port that is free for both protocols.
 const BIND_ATTEMPTS: usize = 16;
 
-/// Binds both sockets to `addr`; with port 0, to any port that is free for both. An `inherited`
-/// listener at that address is used, and any other is closed.
+/// Binds the UDP socket and the TCP listener to `addr`. If its port is 0, picks a port that is free
+/// for both. The `inherited` listener is reused if it is bound to `addr`, and closed otherwise.
 pub(super) fn bind(
     addr: SocketAddr,
     inherited: Option<std::net::TcpListener>,
@@ -72,7 +72,8 @@ fn new_tcp(addr: SocketAddr) -> io::Result<TcpSocket> {
 
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = new_tcp(addr)?;
-    // Allows a restart before the connections of the last run have timed out.
+    // `SO_REUSEADDR` lets a restarted process bind the port before the connections of its previous
+    // run have timed out.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     socket.listen(LISTEN_BACKLOG)
@@ -94,7 +95,8 @@ fn request_buffer_size(set: impl Fn(usize) -> io::Result<()>) {
     }
 }
 
-/// Connects from the bound address, so that the peer recognises the member.
+/// Opens a TCP connection to `to` from the IP address of `bind`, so that the peer can recognise
+/// this member by the source address.
 pub(super) async fn dial(bind: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = new_tcp(to)?;
     if !bind.ip().is_unspecified() && bind.is_ipv4() == to.is_ipv4() {

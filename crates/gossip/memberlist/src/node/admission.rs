@@ -149,7 +149,8 @@ impl Node {
         clusters
     }
 
-    /// Guesses whether a table belongs to this node's cluster when one side has no identity.
+    /// Guesses whether a peer's member table comes from this node's cluster. Used when this node or
+    /// the peer has no cluster ID to compare.
     fn looks_like_own_cluster(
         &self,
         now: Instant,
@@ -168,8 +169,8 @@ impl Node {
                 address == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
             }),
         };
-        // After a restart without stored state, the only evidence left is whether the seed settings
-        // match.
+        // After a restart without stored state, this node knows no members. It can then recognise
+        // its cluster only by comparing the hashes of the seed lists.
         let has_own_settings = |row: &PushNode| match seeds_of(&row.meta) {
             seeds if row.name == self.config.name => seeds.is_none_or(|seeds| seeds == own.seeds),
             seeds => own.seeds != 0 && seeds == Some(own.seeds),
@@ -180,8 +181,9 @@ impl Node {
                     || own.cluster.is_none() && table.nodes.iter().any(has_own_settings))
     }
 
-    /// Whether another node's alive message may be applied to the member table. As a side effect,
-    /// this may adopt that node's cluster identity, or evict it if it has changed clusters.
+    /// Returns whether another node's alive message may be applied to the member table. This has
+    /// side effects: the local node may adopt the sender's cluster identity, or evict the sender if
+    /// it has moved to another cluster.
     pub(super) fn admit_alive(&mut self, now: Instant, alive: &Alive) -> bool {
         if self.is_banned(&alive.meta) {
             return false;
@@ -211,8 +213,9 @@ impl Node {
             }
             return false;
         }
-        // This node has no cluster identity yet. Adopt the member's identity only if its seed list
-        // is unchanged: with other seeds, it may have moved to another cluster.
+        // This node has no cluster identity yet. Adopt the identity in the alive message only if
+        // the sender's seed list is unchanged. A member whose seeds have changed may have moved to
+        // another cluster.
         let before = existing.and_then(|entry| self.decode_membership(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
@@ -222,8 +225,8 @@ impl Node {
         has_stayed
     }
 
-    /// Removes the members whose metadata contains one of the byte strings in `marks`, and rejects
-    /// them from now on. Replaces the previous ban list.
+    /// Removes the members whose metadata contains one of the byte strings in `meta_patterns`, and
+    /// rejects them from now on. Replaces the previous ban list.
     pub fn ban(&mut self, now: Instant, meta_patterns: Vec<Bytes>) {
         self.identity.banned = meta_patterns;
         let banned = self

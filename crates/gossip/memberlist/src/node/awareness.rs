@@ -24,7 +24,8 @@ impl Awareness {
         self.score
     }
 
-    /// Returns the probe interval scaled by the score.
+    /// Returns the probe interval multiplied by the score plus one, so that an unhealthy node
+    /// probes more slowly.
     pub(super) fn scale(self, interval: Duration) -> Duration {
         interval.saturating_mul(self.score + 1)
     }

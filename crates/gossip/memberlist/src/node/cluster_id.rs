@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub struct ClusterId(pub(super) NonZeroU64);
 
 impl ClusterId {
-    /// Parses the displayed form.
+    /// Parses a cluster ID from its hexadecimal form.
     pub fn parse(text: &str) -> Option<Self> {
         NonZeroU64::new(u64::from_str_radix(text, 16).ok()?).map(Self)
     }
@@ -23,7 +23,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// The cluster that a member belongs to, and a hash of the seeds that led it there.
+/// The ID of a member's cluster and a hash of the member's seed list, as announced in its metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterMembership {
     /// The cluster's identity; `None` until the member has learned or generated it.
@@ -38,6 +38,7 @@ pub struct MembershipCodec {
     /// Reads the membership from metadata. Returns `None` for members that do not support cluster
     /// identities.
     pub read: fn(meta: &[u8]) -> Option<ClusterMembership>,
-    /// Returns the metadata with the membership replaced. Its length stays the same.
+    /// Returns a copy of `meta` in which the [`ClusterMembership`] is replaced by the given one.
+    /// The copy has the same length as `meta`.
     pub write: fn(meta: &[u8], ClusterMembership) -> Bytes,
 }

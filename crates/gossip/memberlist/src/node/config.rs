@@ -70,7 +70,8 @@ pub struct Config {
     /// this codec can decode `meta`. Default none, since Go does not support them.
     pub membership: Option<MembershipCodec>,
     /// Addresses of the members of a cluster that this node may have left. Their messages are
-    /// dropped for a minute, or until a seed lists them. Default none.
+    /// dropped for a minute after the start, or until a seed's member table lists them. Default
+    /// none.
     pub outsiders: Vec<SocketAddr>,
     /// Delegate protocol versions: minimum, maximum, spoken. Push/pull fails between members with
     /// disjoint ranges. Serf agents use 2, 5, 5. Default 0, 0, 0.
@@ -115,8 +116,9 @@ pub struct Config {
     /// every message repeatedly. Default none, since Go does not support lazy push.
     pub lazy_push: Option<fn(meta: &[u8]) -> bool>,
 
-    /// Time between full state exchanges at up to 32 members; grows with the logarithm of the
-    /// cluster. Zero turns them off. Default 20 s.
+    /// Time between state exchanges in a cluster of up to 32 members. In larger clusters, the
+    /// interval grows with the logarithm of the member count. Zero turns state exchanges off.
+    /// Default 20 s.
     pub push_pull_interval: Duration,
     /// Time between attempts to reach failed members and missing seeds again, ± 20 %. Zero turns
     /// them off. Default 10 s.
@@ -125,8 +127,9 @@ pub struct Config {
     /// Time between probe rounds; zero turns off failure detection and the reaping of dead members.
     /// Default 1 s.
     pub probe_interval: Duration,
-    /// Also watch the next live member by name, and send heartbeats to the previous one. That
-    /// bounds the time until a dead host is detected. Default yes.
+    /// Whether to monitor a neighbour in addition to the regular probes. With the live members
+    /// ordered by name, this node watches the next one and sends heartbeats to the previous one.
+    /// That bounds the time until a dead host is detected. Default yes.
     pub watch_neighbour: bool,
     /// Time to wait for a direct ack before indirect probes. Keep it above the 99th percentile of
     /// round-trip times and below `probe_interval`. Default 500 ms.
@@ -165,7 +168,8 @@ pub struct Config {
     /// Limit on user messages waiting for the application; newer ones are dropped and counted when
     /// it is reached. Default 1024.
     pub handoff_queue_depth: usize,
-    /// Seed of the random number generator. Equal seeds and equal inputs give equal behaviour.
+    /// Seed of the node's random number generator. With the same seed and the same inputs, a node
+    /// behaves identically.
     pub seed: u64,
 }
 
@@ -325,7 +329,7 @@ impl Config {
         self.allow_from.is_empty() || self.allow_from.iter().any(|net| net.contains(ip))
     }
 
-    /// Filter for announcements of this cluster.
+    /// Returns the filter that drops messages with another cluster name.
     pub fn cluster_filter(&self) -> ClusterFilter {
         ClusterFilter {
             name: self.cluster_name.clone(),
@@ -343,7 +347,8 @@ impl Config {
         }
     }
 
-    /// Port at which peers reach this member. It also replaces port 0 in a peer's announcement.
+    /// Returns the port at which peers reach this member. If a peer's alive message gives port 0,
+    /// this port is assumed for that peer too.
     pub fn port(&self) -> u16 {
         self.advertise_port.unwrap_or_else(|| self.bind.port())
     }

@@ -27,10 +27,11 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState, Ping, RawIp
 
 /// Minimum interval between conflict events for one name.
 const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Maximum number of conflicts examined at once. Further ones wait for their next alive message.
+/// Maximum number of address conflicts examined at once. A further conflict is ignored until
+/// another alive message raises it again.
 const ADDRESS_CONFLICTS_MAX: usize = 16;
-/// Number of pings sent to each address. At one-third packet loss, all eight go unacknowledged in
-/// one of 200 conflicts.
+/// Number of pings sent to each of the two addresses in a conflict. With one third of packets lost,
+/// a live node misses all eight in about one conflict out of 200.
 const PINGS_PER_DISPUTED_ADDR: u32 = 8;
 /// Maximum number of members that are told of an address change directly. The others learn of it by
 /// gossip.
@@ -41,8 +42,8 @@ const ADDRESS_CHANGE_RECIPIENTS_MAX: usize = 1024;
 pub(super) struct AddressConflict {
     /// The alive message that claims the name for another address.
     claim: Alive,
-    /// The node's old address. In a conflict over the local name, this is the address in `claim`,
-    /// because the local address counts as the new one.
+    /// The node's old address. If the disputed name is the local node's own, this is the address in
+    /// `claim`, and the local node's current address counts as the new one.
     old: DisputedAddr,
     /// The node's new address; `None` in a conflict over the local name.
     new: Option<DisputedAddr>,
@@ -104,9 +105,10 @@ impl Node {
         if is_own {
             self.events.push_back(Event::Contested);
         } else if is_live {
-            // Forward the claim to the name's current owner. The claimant learns of the owner from
-            // any push/pull, but the claim is not gossiped. Unaware of the conflict, the owner
-            // would mistake the claimant's records for old ones of its own.
+            // Forward the conflicting alive message to the member that currently holds the name.
+            // The claimant learns of the holder from any state exchange, but the holder would never
+            // learn of the claimant, because the claim is not gossiped. The holder would then
+            // mistake the claimant's records for old records of its own.
             let claim = self.encode(&Message::Alive(alive.clone()));
             self.send(existing, &[claim], false);
         }
@@ -188,8 +190,9 @@ impl Node {
         })
     }
 
-    /// Detects a conflict ping that this node sent to itself, which shows that the old address also
-    /// belongs to this host. Returns whether `seq_no` is such a ping.
+    /// Checks whether a received ping is one that this node sent to a disputed address of its own
+    /// name. If so, that address also belongs to this host, and the conflict is resolved at once.
+    /// Returns whether `seq_no` is such a ping.
     pub(super) fn handle_own_ping(&mut self, now: Instant, seq_no: u32) -> bool {
         let name = self.config.name.clone();
         let own = self.address_conflicts.get(&name);
@@ -211,9 +214,9 @@ impl Node {
         let Some(entry) = self.table.find(name) else {
             return;
         };
-        // Nothing to do if the table already has the new address, because the node announced its
-        // move in the meantime. Also stop if the local node is leaving: announcing a move would
-        // bring it back with an alive message.
+        // Do nothing in two cases. If the table already has the new address, the node has announced
+        // its move in the meantime. If the local node is leaving, announcing a move would send an
+        // alive message and so undo the leave.
         if entry.addr() == claimed || self.leaving {
             return;
         }

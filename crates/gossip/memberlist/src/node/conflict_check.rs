@@ -26,8 +26,9 @@ use super::table::MemberEntry;
 use super::timers::Timer;
 use crate::wire::message::{FailureReport, NodeState};
 
-/// Maximum number of randomly chosen members contacted per merged table. The others appear in the
-/// next table if they are still disputed.
+/// Maximum number of disputed members that are contacted after merging one peer's table; they are
+/// chosen at random. The remaining ones can be chosen after a later merge, if they are still
+/// disputed.
 const ROWS_VERIFIED_PER_MERGE_MAX: usize = 16;
 
 /// Maximum number of accused members whose response is pending.
@@ -116,9 +117,10 @@ impl Node {
             && self.conflict_checks.is_mass_rejoin(now)
     }
 
-    /// Offers a row that contradicts the local table to the random sample of rows to verify.
-    /// `accused` is the row's incarnation if the row lists a locally alive member as suspect or
-    /// dead, and `None` for the opposite contradiction.
+    /// Considers a row of a peer's table that contradicts the local table for the random sample of
+    /// rows to verify. If the row lists a locally alive member as suspect or dead, `accused` is the
+    /// row's incarnation. If the row lists a member as alive that is not alive here, `accused` is
+    /// `None`.
     pub(super) fn sample_conflicting_row(&mut self, name: String, accused: Option<u32>) {
         let row = ConflictingRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;
@@ -134,9 +136,9 @@ impl Node {
         }
     }
 
-    /// Contacts the sampled disputed members after a peer's member table was merged. Skipped while
-    /// many members are rejoining, because the peer's table is then probably just outdated. A real
-    /// contradiction shows up again in the next table.
+    /// Contacts the disputed members that were sampled while merging a peer's member table. Does
+    /// nothing while many members are rejoining, because the peer's table is then probably just
+    /// outdated. Skipping is safe, since a real contradiction shows up again in the next merge.
     pub(super) fn check_sampled_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
         if self.conflict_checks.is_mass_rejoin(now) {

@@ -16,7 +16,7 @@ pub struct Counters {
     pub udp_closed: u64,
     /// Probe rounds without any response.
     pub probes_failed: u64,
-    /// Probe rounds with an extended deadline, as this node itself seemed to be at fault.
+    /// Probe rounds whose deadline was extended because this node's own health score was poor.
     pub probes_stretched: u64,
     /// Total duration of all probe rounds, until their ack or their end, in microseconds.
     pub probe_micros: u64,
@@ -27,15 +27,17 @@ pub struct Counters {
     /// Pings and relay requests dropped because their datagram contained more than four such
     /// requests.
     pub requests_over_limit: u64,
-    /// Relay requests rejected because the target was unknown or the limit was reached.
+    /// Requests to relay a ping that were rejected, because the target was not in the member table
+    /// or too many relayed pings were outstanding.
     pub relays_refused: u64,
-    /// Applied announcements: new members, and newer announcements of known ones.
+    /// Alive messages that were applied, either adding a member or updating a known one.
     pub announcements_applied: u64,
     /// Members that became suspect.
     pub suspicions: u64,
     /// Suspicions that expired at this node.
     pub deaths_declared: u64,
-    /// Expired suspicions that had fewer confirmations than wanted.
+    /// Suspicions that expired before they had enough confirmations from other members to reach the
+    /// minimum timeout.
     pub deaths_unconfirmed: u64,
     /// Suspicions that ended early because the host did not respond to TCP connection attempts.
     pub silent_deaths: u64,
@@ -43,17 +45,19 @@ pub struct Counters {
     pub deaths_applied: u64,
     /// Suspect or dead messages about this node that it refuted.
     pub refutations: u64,
-    /// Suspect or dead messages about this node whose incarnation was so far above its own that
-    /// they must be corrupt or forged.
+    /// Suspect or dead messages about this node whose incarnation was so far above this node's
+    /// incarnation that they must be corrupt or forged.
     pub far_accusations: u64,
-    /// Suspect or dead messages dropped because their maximum incarnation could never be refuted.
+    /// Suspect or dead messages dropped because their incarnation was `u32::MAX`, which the accused
+    /// node could never refute.
     pub irrefutable_refused: u64,
-    /// Suspect messages resent to restarted members that did not know of them.
+    /// Suspect messages resent to members that had restarted and did not know that they were
+    /// suspected.
     pub accusations_repeated: u64,
     /// Members contacted directly to verify a dead message, or a peer's member table that listed
     /// them as suspect or dead.
     pub accused_asked: u64,
-    /// Directly contacted members that refuted the report in time.
+    /// Members that were asked directly to refute a suspect or dead report, and did so in time.
     pub accused_answered: u64,
     /// Long-dead members accepted as alive without a newer incarnation, because many members were
     /// rejoining at once.
@@ -63,7 +67,7 @@ pub struct Counters {
     pub old_accusations_answered: u64,
     /// Suspect messages resent to suspects that this node could not reach.
     pub suspects_reminded: u64,
-    /// Announcements of a name from a second address.
+    /// Alive messages that announced a known node name from a different address.
     pub conflicts: u64,
     /// Address changes that this node detected and announced, including its own.
     pub moves: u64,
@@ -77,7 +81,7 @@ pub struct Counters {
     pub late_wakeups: u64,
     /// Failed members and missing seeds that were contacted again.
     pub rejoin_attempts: u64,
-    /// Announcements of members dropped because the queue was full.
+    /// Queued alive, suspect and dead messages that were dropped because the queue was full.
     pub announcements_overflowed: u64,
     /// User broadcasts too long for a datagram, sent by stream instead.
     pub broadcasts_by_stream: u64,
@@ -87,9 +91,10 @@ pub struct Counters {
     pub broadcasts_overflowed: u64,
     /// Application messages that were received again and not delivered.
     pub messages_repeated: u64,
-    /// Missing messages that were requested.
+    /// Application messages that this node lacked and requested from a peer (lazy push).
     pub messages_wanted: u64,
-    /// Requests for messages that were repeated because no response arrived.
+    /// Repeated requests for missing application messages, sent because the earlier request got no
+    /// response.
     pub messages_wanted_again: u64,
     /// State exchanges started because requested messages did not arrive.
     pub messages_given_up: u64,
@@ -97,6 +102,7 @@ pub struct Counters {
     pub messages_fetched: u64,
     /// Gossip rounds, including those without broadcasts.
     pub gossip_rounds: u64,
-    /// Datagrams sent ahead of the gossip round.
+    /// Datagrams with broadcasts that were sent immediately, without waiting for the next gossip
+    /// round.
     pub eager_datagrams: u64,
 }

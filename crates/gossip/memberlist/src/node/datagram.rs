@@ -16,7 +16,7 @@ pub(super) const PART_OVERHEAD_BYTES: usize = 2;
 /// Size of a user message's type byte.
 pub(super) const USER_TYPE_BYTES: usize = 1;
 
-/// Protocol version from which a node verifies a checksum in front of a datagram.
+/// Lowest protocol version that supports a checksum in front of a datagram.
 const CRC_PROTOCOL_VERSION_MIN: u8 = 5;
 
 /// Destination of a datagram, and the features that the receiver supports.

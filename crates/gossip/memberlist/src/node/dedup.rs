@@ -8,9 +8,9 @@ use crate::wire::message::{FailureReport, MessageRef, NodeState, socket_addr};
 
 impl Node {
     /// If a received message is also in the local broadcast queue, counts it as one transmit of the
-    /// queued copy. This applies only while the queue holds more than one gossip round can send. Go
-    /// memberlist does not do this, so in large clusters many simultaneous joins fill all its
-    /// queues for minutes.
+    /// queued copy, so that the queue drains faster. This applies only while the queue holds more
+    /// than one gossip round can send. Go memberlist has no such rule, so many simultaneous joins
+    /// in a large cluster fill all its queues for minutes.
     pub(super) fn count_duplicate_as_transmit(&mut self, message: &MessageRef<'_>) {
         let round = self.config.gossip_messages * self.packet_budget;
         if self.membership.bytes() <= round {
@@ -55,7 +55,8 @@ impl Node {
     }
 
     fn is_duplicate_report(&self, report: &FailureReport<&str>, merely_suspect: bool) -> bool {
-        // A report about this node may need a refutation, and irrefutable reports must be counted.
+        // Never filter out these two kinds of report. One about this node may need a refutation.
+        // One at the maximum incarnation must reach the code that rejects and counts it.
         if report.node == self.config.name || report.incarnation == u32::MAX {
             return false;
         }

@@ -83,9 +83,9 @@ impl Node {
             self.replace_table(now, rows);
             return digest;
         }
-        // Skip suspect and dead rows; probes and state exchanges detect failures. The peer may
-        // merely be unable to reach those nodes. They would refute the report at once, so merging
-        // it would only make their state flap faster.
+        // Skip suspect and dead rows, and leave failure detection to probes and state exchanges.
+        // The peer may merely be unable to reach those nodes. They would refute the report at once,
+        // so merging it would only make their state flap faster.
         for row in rows {
             if matches!(row.state, NodeState::Alive | NodeState::Left) {
                 self.merge_node(now, row);
@@ -112,7 +112,8 @@ impl Node {
                 departures.insert(row.name, state);
                 continue;
             }
-            // Treat suspects as alive: the member that sent the table decides whether they die.
+            // Treat suspects as alive. The member that sent the table runs the failure detection,
+            // and reports any death in a later table.
             let entry = MemberEntry::new(alive_from_row(row), now);
             if entry.name == self.config.name && entry.addr() == own_address {
                 listed_at = Some(entry.incarnation);
@@ -166,9 +167,10 @@ impl Node {
         }
     }
 
-    /// Sends this node's leave message, with a higher incarnation than `listed`. An alive message
-    /// precedes it in the datagram, because a member that has declared this node dead would ignore
-    /// the leave and keep retrying the node for days.
+    /// Sends this node's leave message, with a higher incarnation than `listed_incarnation`. The
+    /// datagram carries an alive message before the leave message. Without it, a member that has
+    /// declared this node dead would ignore the leave, and keep trying to contact this node for
+    /// days.
     fn send_detach_leave(&mut self, listed_incarnation: u32) {
         // Stay below the maximum incarnation, because a leave message at the maximum could never be
         // refuted.

@@ -51,7 +51,8 @@ pub(super) fn announcement_hash(
         bytes.extend((field.len() as u64).to_le_bytes());
         bytes.extend_from_slice(field);
     }
-    // Hash the IP address itself: its bytes have two possible encodings.
+    // Hash the parsed IP address rather than its raw bytes, because a peer may encode an IPv4
+    // address in 4 or 16 bytes.
     match addr.ip() {
         IpAddr::V4(ip) => bytes.extend(ip.octets()),
         IpAddr::V6(ip) => bytes.extend(ip.octets()),

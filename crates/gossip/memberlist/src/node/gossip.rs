@@ -25,11 +25,12 @@ const STREAM_BROADCAST_TARGETS: usize = 3;
 /// Limit on the total size of queued user broadcasts, in bytes.
 const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
 
-/// Limit on broadcasts waiting to be sent at once. Those beyond it wait for their gossip round.
+/// Maximum number of broadcasts queued for immediate sending. Further broadcasts are sent only with
+/// the next gossip round.
 pub(super) const EAGER_BROADCASTS_MAX: usize = 1024;
 
-/// Traffic counts as low while less than 1/n of the gossip interval's byte budget is used.
-/// Immediate broadcasts then go to twice as many members.
+/// Traffic counts as low while the bytes sent in this gossip interval are below the interval's byte
+/// budget divided by this number. Immediate broadcasts then go to twice as many members.
 const LOW_TRAFFIC_BUDGET_DIVISOR: usize = 64;
 
 /// A broadcast to send before the next gossip round.
@@ -217,7 +218,8 @@ impl Node {
             let targets: Vec<GossipTarget> = fitting.take(fanout).copied().collect();
             let cost = size * targets.len();
             if sample.is_empty() || self.eager_bytes_spent + cost > budget {
-                // The broadcasts are also in the queues, so the gossip rounds send them.
+                // Drop the remaining immediate sends. The broadcasts are also in the transmit
+                // queues, so the gossip rounds still send them.
                 self.packet.clear();
                 self.eager.clear();
                 return;
@@ -286,9 +288,9 @@ impl Node {
     fn requeue_sent_broadcasts(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.put_back(limit);
-        // Use the lower limit only if all members support lazy push. A member without it is only
-        // occasionally among a round's receivers, so reaching it takes the full number of
-        // transmits.
+        // Lazy push needs fewer transmits, but use its lower limit only if all members support it.
+        // A member without lazy push is only occasionally among a round's receivers, so reaching
+        // that member takes the full number of transmits.
         let user_limit = if self.all_support_lazy_push() {
             self.advertise_round_limit(limit)
         } else {
@@ -315,8 +317,8 @@ impl Node {
     }
 }
 
-/// Whether a member may be chosen as a gossip target. A dead member remains eligible for the
-/// duration `keep`.
+/// Whether a member may be chosen as a gossip target. A dead member remains eligible for
+/// `gossip_to_the_dead` after its death.
 fn receives_gossip(entry: &MemberEntry, now: Instant, gossip_to_the_dead: Duration) -> bool {
     match entry.state {
         NodeState::Alive | NodeState::Suspect => true,

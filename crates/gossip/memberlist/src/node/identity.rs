@@ -24,8 +24,8 @@ use super::timers::Timer;
 use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
-/// How long the membership must go without a new member before a cluster identity is generated. Two
-/// probe intervals give an existing cluster that still lists this node time to contact it.
+/// How long no new member must have joined before a cluster identity is generated. The delay is two
+/// probe intervals, so that an existing cluster that still lists this node has time to contact it.
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.
@@ -33,10 +33,10 @@ const CLUSTER_FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 
-/// The local node's cluster identity, and the nodes that it rejects.
+/// The local node's cluster identity, and the foreign or banned nodes whose messages it rejects.
 #[derive(Debug, Default)]
 pub(super) struct ClusterIdentityState {
-    /// This node's membership; `None` if cluster identities are disabled.
+    /// This node's cluster ID and seed hash; `None` if cluster identities are disabled.
     pub(super) own: Option<ClusterMembership>,
     /// Time until which this node waits for missing seeds ([`CLUSTER_FORMATION_TIMEOUT`]); `None`
     /// after a start with a stored identity.

@@ -56,11 +56,12 @@ const SEEN_MESSAGE_TTL_MIN: Duration = Duration::from_secs(5);
 /// are forgotten sooner.
 const SEEN_MESSAGES_MAX: usize = 16_384;
 
-/// Number of recent *IHAVE* receivers that are allowed to request messages.
+/// Number of recent *IHAVE* recipients to remember. *IWANT* requests are answered only if they come
+/// from one of them.
 const RECENT_IHAVE_RECIPIENTS_MAX: usize = 32;
 
-/// Limit on requested messages that are outstanding. Others are requested when their IDs are
-/// received again.
+/// Maximum number of missing messages that may be requested at once. Further missing messages are
+/// requested when their IDs are received again.
 const PENDING_REQUESTS_MAX: usize = 4096;
 
 /// Number of requests for a missing message before falling back to a state exchange.
@@ -93,8 +94,8 @@ pub(super) struct LazyPush {
     advertised_to: VecDeque<SocketAddr>,
     /// Bytes sent in response to *IWANT* requests since the last round.
     pub(super) bytes_served: usize,
-    /// Cache of whether all live members support lazy push, with the table version for which it was
-    /// computed.
+    /// Cached answer to whether all live members support lazy push, as (the `members_version` for
+    /// which it was computed, the answer).
     all: Option<(u64, bool)>,
 }
 
@@ -181,8 +182,8 @@ impl Node {
         }
     }
 
-    /// Delivers a received user message to the application, unless it belongs to lazy push or was
-    /// seen recently.
+    /// Handles a received user message. An *IHAVE* or *IWANT* is processed here, and a recently
+    /// seen message is dropped. Any other message is delivered to the application.
     pub(super) fn deliver_user_message(&mut self, now: Instant, from: SocketAddr, content: &[u8]) {
         if self.lazy_push_enabled() {
             match parse_ids(content) {
@@ -201,7 +202,8 @@ impl Node {
         self.events.push_back(Event::Message(content));
     }
 
-    /// Handles *IHAVE*: requests the messages not seen yet, except those requested just now.
+    /// Handles an *IHAVE* message: requests the listed messages that this node has not seen.
+    /// Messages that were requested within the last quarter of a gossip interval are skipped.
     fn handle_ihave(&mut self, now: Instant, from: SocketAddr, ids: impl Iterator<Item = u32>) {
         let retry_after = self.config.gossip_interval;
         let lazy_push = &mut self.lazy_push;
@@ -311,9 +313,10 @@ impl Node {
         self.requests.push_back(StreamRequest::exchange(peer));
     }
 
-    /// Handles *IWANT* from a member that received IDs: sends the requested messages that are still
-    /// queued, within the byte budget for immediate sends. Their IDs are gossiped for longer, as
-    /// other members may lack the messages, too.
+    /// Handles an *IWANT* request, if it comes from a member that was recently sent an *IHAVE*.
+    /// Sends the requested messages that are still queued, within the byte budget for immediate
+    /// sends. Also resets their transmit counts so that their IDs are gossiped for longer, because
+    /// other members may lack those messages too.
     fn handle_iwant(&mut self, from: SocketAddr, requested: HashSet<u32>) {
         if !self.lazy_push.advertised_to.contains(&from) {
             return;

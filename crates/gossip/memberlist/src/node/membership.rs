@@ -21,19 +21,21 @@ use crate::wire::message::{
 /// this node. A larger gap is counted as corrupt or forged.
 const INCARNATION_GAP_MAX: u32 = 1 << 20;
 
-/// Average number of members that probe a suspect as soon as they receive the suspect message.
-/// Three confirmations are needed.
+/// Average number of members that probe a suspect as soon as they receive the suspect message. They
+/// provide the three confirmations that a suspicion needs to reach its minimum timeout.
 const PROBERS_PER_SUSPECT: f64 = 10.0;
 
-/// Allows an early death only while at most one in this many members is unresponsive; a single
-/// unresponsive member always qualifies. If more are unresponsive at once, the network has probably
-/// failed and the hosts will be back.
+/// A member is declared dead early only while the number of unresponsive members is at most the
+/// table size divided by this number. A single unresponsive member always qualifies. If more are
+/// unresponsive at once, the network has probably failed and the hosts will be back.
 const UNRESPONSIVE_SHARE_DIVISOR: usize = 10;
-/// How long after its death a member still counts as unresponsive for `UNRESPONSIVE_SHARE_DIVISOR`.
+/// How long a dead member is still counted among the unresponsive members when deciding whether an
+/// early death is allowed; see `UNRESPONSIVE_SHARE_DIVISOR`.
 const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
 
-/// Maximum number of queued alive, suspect and dead messages. By default, gossip sends this many in
-/// half a second. When more nodes change at once, state exchanges are faster.
+/// Maximum number of queued alive, suspect and dead messages. With the default settings, gossip
+/// sends this many in half a second. A longer queue would not help: when more nodes change at once,
+/// state exchanges spread the changes faster than gossip.
 const MEMBERSHIP_QUEUE_MAX: usize = 512;
 
 /// Origin of a suspect or dead report.
@@ -223,9 +225,9 @@ impl Node {
         }
     }
 
-    /// Resends the suspect message to a node that is not alive here but announces an already known
-    /// incarnation. The node has restarted and may not know that it is suspected. Once told, it can
-    /// refute.
+    /// Resends the suspect message to a node that is suspect or dead in the local table, but claims
+    /// to be alive without a newer incarnation. Such a node has restarted and may not know that it
+    /// is suspected. Once told, it can refute.
     pub(super) fn resend_suspect(&mut self, now: Instant, name: &str) {
         let reply_interval = self.config.gossip_interval * 5;
         let Some(entry) = self.table.find(name) else {
@@ -363,7 +365,8 @@ impl Node {
         }
     }
 
-    /// Whether few enough members are unresponsive at once to declare one of them dead early.
+    /// Whether a suspect with an unresponsive host may be declared dead before its regular timeout.
+    /// That is allowed only while few members are unresponsive at once.
     fn is_early_death_allowed(&self, now: Instant) -> bool {
         let lately = |entry: &MemberEntry| {
             now.saturating_duration_since(entry.state_change) < RECENT_DEATH_WINDOW
@@ -420,9 +423,9 @@ impl Node {
         }
         self.members_version += 1;
         let name = dead.node.clone();
-        // Send a leave at once: it has a single source, and must reach all members before they send
-        // requests to the leaving node. A death is detected by many members at the same time
-        // anyway.
+        // Send a leave message at once. Only the leaving node knows of it, and it must reach all
+        // members before they send further requests to that node. A reported death is less urgent,
+        // because many members detect it at the same time.
         let urgency = if leaves {
             Urgency::Immediate
         } else {

@@ -155,7 +155,7 @@ pub enum StreamRequest {
         /// Time after which an ack is useless.
         deadline: Instant,
     },
-    /// A user message too long for a datagram. It has no result to report.
+    /// Send an application message that is too long for a datagram. The driver reports no result.
     User {
         /// Address of the receiver.
         to: SocketAddr,
@@ -193,8 +193,8 @@ pub enum Event {
     Updated(Member),
     /// A member is dead or has left, as its `state` shows.
     Left(Member),
-    /// A second live node claims a name from another address and was ignored. At most once per name
-    /// in ten seconds.
+    /// A second live node claims a member's name from another address, and was ignored. This event
+    /// is emitted at most once per name in ten seconds.
     Conflict {
         /// The name that both nodes claim.
         name: String,
@@ -217,7 +217,8 @@ pub enum Event {
     },
 }
 
-/// Identity of a user broadcast: messages with a key replace their predecessors.
+/// Key of an application broadcast in the transmit queue. A named broadcast replaces a queued one
+/// with the same name; an unnamed one gets a unique number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum UserBroadcastKey {
     Named(String),
@@ -229,11 +230,12 @@ enum UserBroadcastKey {
 pub struct Node {
     config: Config,
     filter: Arc<ClusterFilter>,
-    /// Bytes of a datagram that are available for messages.
+    /// Number of bytes per datagram that are available for messages, after the label and encryption
+    /// overhead.
     packet_budget: usize,
     rng: Pcg64Mcg,
     timers: Timers,
-    /// Time of the start, or of the last change of the advertised address.
+    /// When the advertised address last changed, or when this node started if it never has.
     addr_changed_at: Instant,
     /// Latest time passed to the node.
     clock: Instant,
@@ -279,7 +281,8 @@ pub struct Node {
     /// Factor by which the push/pull interval was scaled for the cluster's size when the next state
     /// exchange was scheduled.
     push_pull_scale: u32,
-    /// Partner of the last state exchange that this node chose, for lookups by address.
+    /// Name of the member that this node last chose for a state exchange. `member_at` checks this
+    /// member first, to avoid scanning the table.
     push_pull_partner: Option<String>,
     rejoin: RejoinState,
     identity: identity::ClusterIdentityState,
@@ -301,7 +304,8 @@ impl Node {
     pub fn new(mut config: Config, now: Instant) -> Result<Self, ConfigError> {
         config.validate()?;
         let packet_budget = config.udp_buffer_size - config.envelope().packet_overhead();
-        // Drop the keyring: a copy here would keep a key in memory after it is removed.
+        // Drop the keyring from the node's copy of the settings. Otherwise a key would stay in
+        // memory here after it was removed from the driver's keyring.
         config.keyring = None;
         let mut rng = Pcg64Mcg::seed_from_u64(config.seed);
         let mut node = Self {
@@ -319,7 +323,8 @@ impl Node {
             leaving: false,
             is_detached: false,
             awareness: Awareness::new(config.awareness_max_multiplier),
-            // A random start makes it harder to forge acks blindly.
+            // Start at a random sequence number, so that an attacker who cannot see the pings has
+            // trouble forging acks.
             seq_no: rng.next_u32(),
             probe: None,
             probe_tick_pending: false,
@@ -488,8 +493,8 @@ impl Node {
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.gossip(now) {
-                    // Re-arm even if the queues are now empty: the next round resets the byte
-                    // budgets of the gossip interval.
+                    // Re-arm even if the queues are now empty, because the next round must still
+                    // reset the per-interval byte budgets.
                     self.arm_gossip();
                 }
             }

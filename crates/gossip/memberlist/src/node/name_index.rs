@@ -12,8 +12,9 @@ use hashbrown::HashTable;
 pub(super) struct NameIndex {
     /// Hash table of list positions. Clones of an index share it until they are modified.
     places: Arc<HashTable<u32>>,
-    /// Random hasher keys: peers choose the names, and with known keys they could make all of them
-    /// collide. No result depends on the hash table's order, so the node stays deterministic.
+    /// Randomly keyed hasher. Peers choose the names, so with a predictable hasher they could make
+    /// all names collide. The node stays deterministic, because no result depends on the hash
+    /// table's order.
     keys: RandomState,
 }
 

@@ -25,9 +25,10 @@ pub(super) struct Neighbours {
     watched: Option<String>,
 }
 
-/// Returns the sequence number of a node's heartbeats. A heartbeat is an unsolicited ack, which
-/// other implementations and older versions ignore. The number is derived from the sender's name,
-/// because its address may have passed to another node.
+/// Returns the sequence number of the heartbeats that the named node sends. A heartbeat is an
+/// unsolicited ack, which other implementations and older versions ignore. The number is derived
+/// from the sender's name, so that a different node that has taken over the address is not mistaken
+/// for the sender.
 pub(super) fn heartbeat_seq_no(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }
@@ -60,8 +61,8 @@ impl Node {
         }
     }
 
-    /// Sends a heartbeat to this node's watcher, unless that is an implementation without neighbour
-    /// monitoring.
+    /// Sends a heartbeat to the member that watches this node. Nothing is sent if that member runs
+    /// an implementation without neighbour monitoring.
     pub(super) fn send_heartbeat(&mut self) {
         if let Some(name) = self.neighbours().watcher.clone()
             && let Some(watcher) = self.table.find(&name)

@@ -22,24 +22,27 @@ use crate::wire::message::{
 
 /// Lowest protocol version that supports TCP pings.
 const TCP_PING_PROTOCOL_VERSION_MIN: u8 = 3;
-/// Protocol version from which a relay sends nacks.
+/// Lowest protocol version in which a member that relays a ping can send a nack.
 const NACK_PROTOCOL_VERSION_MIN: u8 = 4;
 /// Share of the probe timeout after which a relay sends a nack for a silent target. Below 1 so that
 /// the nack arrives before the prober's deadline.
 const NACK_TIMEOUT_FRACTION: f64 = 0.8;
-/// Maximum number of pings per probe round; `PINGS_BEFORE_INDIRECT_PROBE` of them are sent before the indirect
-/// probes. Go sends one, so at one-third packet loss every second round needs indirect probes, and
-/// one in 25 creates a suspect that is gossiped to all members. With ten pings, only one round in a
-/// thousand gets no ack. A member that responds at once receives one ping.
+/// Maximum number of direct pings per probe round. `PINGS_BEFORE_INDIRECT_PROBE` of them are sent
+/// before the indirect probes. A member that responds at once receives only one.
+///
+/// Go memberlist sends a single ping. With one third of packets lost, every second round then needs
+/// indirect probes, and one round in 25 creates a suspect that is gossiped to all members. With ten
+/// pings, only one round in a thousand gets no ack.
 const PINGS_PER_PROBE_MAX: u32 = 10;
 const PINGS_BEFORE_INDIRECT_PROBE: u32 = 5;
-/// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more are
-/// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
-/// table full of forged members can trigger.
+/// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more
+/// members than this are unreachable, the fault is probably at this node or in the network. The
+/// limit also bounds the datagrams that a table full of forged members can trigger.
 const REMINDED_SUSPECTS_MAX: usize = 4;
-/// How long suspect messages are still resent to a member after it is declared dead. Without them,
-/// a member that comes back may not learn of its death until its next state exchange, because its
-/// own pings are acknowledged as usual. For scale: an 8 s outage ends about 5 s after the death.
+/// How long suspect messages are still resent to a member after it is declared dead. Without these
+/// messages, a member that comes back may not learn that it was declared dead until its next state
+/// exchange, because its own pings are acknowledged as usual. For example, a member that is
+/// unreachable for 8 s comes back about 5 s after it was declared dead.
 const DEAD_REMINDER_DURATION: Duration = Duration::from_secs(10);
 /// Number of TCP pings per probe interval to a suspect whose host seems unresponsive. Each opens a
 /// new connection, since TCP retransmits a lost SYN only after a second.
@@ -119,9 +122,10 @@ impl Node {
         }
     }
 
-    /// Probes a member outside the regular order, as soon as no other round is running. Such an
-    /// extra probe raises a suspicion only if the host does not react to TCP at all. So if only the
-    /// agent was killed, it still has the usual time to restart.
+    /// Probes a member outside the regular order, as soon as no other probe round is running. Such
+    /// an extra probe raises a suspicion only if the member's host neither accepts nor refuses a
+    /// TCP connection. So an agent that was killed on a running host still has the usual time to
+    /// restart.
     pub(super) fn probe_soon(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Probing is disabled, or this node is detached.
@@ -224,7 +228,8 @@ impl Node {
         self.arm_ping_retry(now);
         let entry = self.table.find(&target);
         if entry.is_none_or(|entry| entry.state == NodeState::Alive) {
-            // Do not piggyback broadcasts again: those on the first ping may have arrived.
+            // Do not piggyback broadcasts on the retry. The first ping already carried some, and
+            // they may have arrived even though no ack came back.
             let ping = self.encode_ping(seq_no, &target);
             self.send(to, &[ping], false);
         } else {
@@ -316,8 +321,9 @@ impl Node {
                 self.record_ack(self.clock, &target);
             }
             if outcome == TcpOutcome::Answered && self.is_tcp_only(&target) {
-                // UDP to this member is blocked, so end the round now. If UDP worked again, its ack
-                // would have arrived before the TCP ack.
+                // UDP to this member is known to be blocked, so end the round now instead of
+                // waiting for a UDP ack. If UDP had started working again, the UDP ack would have
+                // arrived before the TCP ack.
                 self.handle_probe_deadline(self.clock);
             }
         } else if outcome == TcpOutcome::Answered
@@ -370,9 +376,12 @@ impl Node {
     }
 
     /// Schedules the next reminder: a suspect message that is resent to the suspect itself, once
-    /// per probe interval. Only the suspect can refute, and the suspicion may expire before the
-    /// next regular probe reaches it. With reminders, an outage shorter than the suspicion timeout
-    /// causes no false death, and after a slightly longer one the member is back at once.
+    /// per probe interval.
+    ///
+    /// Reminders are needed because only the suspect can refute, and the suspicion may expire
+    /// before the next regular probe reaches it. With reminders, an outage shorter than the
+    /// suspicion timeout causes no false death. After a slightly longer outage, the member becomes
+    /// alive again at once.
     fn schedule_suspect_reminder(&mut self, now: Instant, name: String) {
         let has_capacity = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
@@ -441,8 +450,9 @@ impl Node {
         self.counters.probe_micros += u64::try_from(took).unwrap_or(u64::MAX);
     }
 
-    /// Starts the next probe round. Regular and extra rounds alternate while both are overdue, for
-    /// example when all other members are gone.
+    /// Starts the next waiting probe round, if any. If both a regular round and extra rounds are
+    /// waiting, the two kinds alternate. That happens, for example, when all other members are
+    /// gone.
     fn resume_probing(&mut self, now: Instant, after_extra_probe: bool) {
         if after_extra_probe && std::mem::take(&mut self.probe_tick_pending) {
             self.probe_tick(now);

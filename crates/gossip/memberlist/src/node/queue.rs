@@ -25,13 +25,14 @@ pub(super) fn transmit_limit(mult: u32, members: usize) -> u32 {
 pub struct BroadcastPriority {
     /// Origin of the message. Sources are served round-robin.
     pub source: String,
-    /// Whether the message precedes non-urgent messages in the same round-robin slot.
+    /// Whether the message is urgent. Sources take turns, and within one round of turns the urgent
+    /// messages are sent first.
     pub urgent: bool,
-    /// Short form of the message, sufficient for receivers that have the previous message of this
-    /// key. It is sent only to members that support lazy push, see
-    /// [`Config::lazy_push`](super::Config::lazy_push). While an earlier message is still queued in
-    /// full, this one is sent in full, too: a receiver that missed the earlier one could not apply
-    /// the short form.
+    /// Optional short form of the message, which is sufficient for receivers that have the previous
+    /// message with the same key. It is sent only to members that support lazy push; see
+    /// [`Config::lazy_push`](super::Config::lazy_push). The short form is not used while the
+    /// previous message is still queued in full, because a receiver that missed that message could
+    /// not apply it.
     pub brief: Option<Bytes>,
 }
 
@@ -294,7 +295,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         }
     }
 
-    /// Counts a transmit for each taken entry and puts it back, unless it has reached its `limit`.
+    /// Returns each taken entry to the queue, with its transmit count increased by one. Entries
+    /// whose count reaches `limit` are dropped instead.
     pub(super) fn put_back(&mut self, limit: u32) {
         for ((class, length, id), entry) in std::mem::take(&mut self.taken) {
             let (transmits, slot, is_non_urgent) = class;

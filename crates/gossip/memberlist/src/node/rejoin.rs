@@ -32,7 +32,8 @@ const REJOIN_ATTEMPTS_PER_CANDIDATE: f64 = 3.0;
 const REJOIN_ATTEMPTS_PER_TICK_MAX: usize = 3;
 /// Initial retry backoff while no other member is known. Doubles up to the rejoin interval.
 const ISOLATED_REJOIN_DELAY_MIN: Duration = Duration::from_secs(2);
-/// Timeout for pinging a failed member. Linux retransmits a lost SYN after 1 s.
+/// Timeout for the TCP ping to a failed member. It leaves time for Linux to retransmit a lost SYN,
+/// which it does after 1 s.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 256;
@@ -40,8 +41,8 @@ const SEEDS_MAX: usize = 256;
 const FAILED_MEMBERS_MAX: usize = 256;
 const FAILED_MEMBER_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// How long to keep retrying a member that was alive when the previous run of this process ended.
-/// The time counts from when this node has found another member. It is short, because the member
-/// may have left in the meantime.
+/// The period starts once this node has found any other member. It is short, because the retried
+/// member may have left while this node was down.
 const RESTORED_MEMBER_TTL: Duration = Duration::from_secs(600);
 
 /// A member that has failed, left, or not been seen since a restart, and that may return.
@@ -129,7 +130,8 @@ impl RejoinState {
         self.failed.insert(name, failed);
         if self.failed.len() > FAILED_MEMBERS_MAX {
             let failed = self.failed.iter();
-            // Evict members that left before failed ones, which are still retried.
+            // Evict members that left gracefully first. Failed members are worth keeping, because
+            // they are still retried.
             let oldest = failed.min_by_key(|(_, member)| (!member.has_left, member.until));
             if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
                 self.failed.remove(&oldest);
@@ -163,7 +165,8 @@ impl Node {
         self.rejoin.seeds.keys().copied().collect()
     }
 
-    /// Replaces the seeds. If this node is itself a seed, `seeds` includes its advertised address.
+    /// Replaces the seeds. If this node is itself a seed, the caller must include its advertised
+    /// address in `seeds`.
     pub fn set_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
         self.rejoin
             .seeds
@@ -251,8 +254,9 @@ impl Node {
         others.filter(|entry| entry.is_live()).count()
     }
 
-    /// Schedules the next rejoin attempt, unless an earlier one is scheduled. Otherwise an
-    /// application that sets its seeds frequently would postpone the attempts forever.
+    /// Schedules the next rejoin attempt. An attempt that is already scheduled for an earlier time
+    /// is kept, so that an application that sets its seeds frequently cannot postpone the attempts
+    /// forever.
     pub(super) fn arm_rejoin(&mut self, now: Instant) {
         let interval = self.config.rejoin_interval;
         if interval.is_zero() {
@@ -292,7 +296,7 @@ impl Node {
         self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.rejoin_candidates();
         // Spread the retries evenly over the live members: `share` is the number of candidates that
-        // this one contacts. It is rounded up or down at random, so that the average is right.
+        // this node contacts. It is rounded up or down at random, so that the average is right.
         let share = REJOIN_ATTEMPTS_PER_CANDIDATE * candidates.len() as f64
             / (self.live_peers_len() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;

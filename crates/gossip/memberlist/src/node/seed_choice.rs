@@ -23,9 +23,10 @@ use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
 use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 
-/// Delay before choosing a cluster, so that the other seeds can reply. Random jitter of up to twice
-/// this delay is added. Otherwise two nodes that are each other's seeds could each move to the
-/// other's cluster at the same time.
+/// Delay before choosing a cluster, so that the other seeds can reply.
+///
+/// Random jitter of up to twice this delay is added. Without the jitter, two nodes that are each
+/// other's seeds could move to each other's cluster at the same time.
 const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
 const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
@@ -33,7 +34,8 @@ const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
 /// What this node knows about the node at a seed address.
 #[derive(Debug, Default)]
 pub(super) struct SeedObservation {
-    /// The node's name, needed because it may advertise another address.
+    /// Name of the node at the seed address. It identifies the seed in the member table, where the
+    /// seed may be listed under a different, advertised address.
     name: Option<String>,
     /// Hash of the seed's own seed list, from its last reply. `seeds_as_member` is the same hash
     /// from when the seed was first seen as a member.
@@ -170,10 +172,12 @@ impl Node {
         }
     }
 
-    /// Moves this node into the cluster of `joiner`, if that cluster is larger and has this node as
-    /// its only seed. This happens when the node has lost its state and created a new cluster
-    /// before the old one found it. Otherwise all `members` of the old cluster would have to follow
-    /// their seed into the new one.
+    /// Moves this node into the cluster of a joining node, if that cluster is larger and has this
+    /// node as its only seed. `members` is the size of the joiner's cluster.
+    ///
+    /// This case arises when this node has lost its state and created a new cluster before its old
+    /// cluster found it. If this node did not move back, all members of the old cluster would have
+    /// to follow their seed into the new one.
     pub(super) fn rejoin_larger_cluster(
         &mut self,
         now: Instant,

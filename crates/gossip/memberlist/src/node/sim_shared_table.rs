@@ -62,7 +62,8 @@ impl SharedRow {
     }
 }
 
-/// Initial rows for nodes, with unique names, and the index and digest that their tables share.
+/// A member table that simulated nodes are prefilled from. Its rows have unique names. The name
+/// index and the digest are computed once, and reused by all those nodes.
 #[derive(Debug)]
 pub(crate) struct SharedTable {
     rows: Vec<SharedRow>,
@@ -112,7 +113,8 @@ impl Node {
         self.table.find(&self.config.name).map(SharedRow::from)
     }
 
-    /// Returns all rows that [`Node::local_push_pull_state`] sends to peers of the same kind.
+    /// Returns the rows that [`Node::local_push_pull_state`] would send, as shared rows and with
+    /// their states unchanged.
     pub(crate) fn shared_rows(&self) -> Vec<SharedRow> {
         self.table
             .iter()

@@ -16,7 +16,7 @@ const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subnet(IpNet);
 
-/// The text is not a valid network.
+/// Error for text that cannot be parsed as a [`Subnet`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no network: expected ADDRESS/BITS without bits set behind them, or an address")]
 pub struct SubnetError(String);

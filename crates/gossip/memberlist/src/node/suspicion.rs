@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals. It must exceed one
-/// interval, so that other members can probe the host and confirm the suspicion. The first probe
-/// takes up to one interval to start and another to fail, so all members learn of the death within
-/// four intervals.
+/// interval, so that other members can probe the host and confirm the suspicion.
+///
+/// The first probe of a failed host starts within one interval and fails after another. Together
+/// with this timeout, all members therefore learn of the death within four intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// The range of a suspicion's timeout, and the numbers of confirmations that shorten it.
@@ -26,8 +27,9 @@ pub(super) struct SuspicionTimeouts {
     pub(super) max: Duration,
     /// Number of confirmations that reduces the timeout to `min`.
     pub(super) confirmations_max: u32,
-    /// Number of confirmations that reduces an unresponsive host's timeout to `silent`. Requiring
-    /// them keeps an accuser that is itself cut off from declaring healthy members dead early.
+    /// Number of confirmations that reduces an unresponsive host's timeout to `silent`.
+    /// Confirmations are required so that a node that is itself cut off cannot declare healthy
+    /// members dead early.
     pub(super) early_death_confirmations: u32,
 }
 
@@ -35,8 +37,8 @@ impl SuspicionTimeouts {
     /// Returns the timeouts for a table of `members` entries.
     pub(super) fn new(mult: u32, max_mult: u32, members: usize, probe_interval: Duration) -> Self {
         let scale = (members.max(1) as f64).log10().max(1.0);
-        // Go truncates the scale to thousandths. The same is done here, so that mixed clusters
-        // agree.
+        // Go memberlist truncates the scale to thousandths. Do so too, so that Go and Rust members
+        // of one cluster use equal timeouts.
         let thousandths = (1000.0 * scale) as u32;
         let min = probe_interval
             .saturating_mul(mult)
@@ -56,8 +58,8 @@ impl SuspicionTimeouts {
         }
     }
 
-    /// Caps `witnesses` at the number of `live` members other than the suspect and its first
-    /// accuser.
+    /// Caps `early_death_confirmations` at the number of members that can confirm: the `live`
+    /// members other than the suspect and its first accuser.
     pub(super) fn capped_by_live_members(self, live: impl Iterator) -> Self {
         let witnesses = live
             .skip(2)
@@ -69,7 +71,8 @@ impl SuspicionTimeouts {
         }
     }
 
-    /// Returns the total timeout after `confirmations`, at most `confirmations_max`.
+    /// Returns the total timeout of a suspicion that has this many `confirmations`. The timeout
+    /// reaches its minimum at `confirmations_max`.
     fn timeout_after_confirmations(self, confirmations: u32) -> Duration {
         if self.confirmations_max == 0 {
             return self.min;
@@ -86,14 +89,14 @@ impl SuspicionTimeouts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HostReachability {
     Untested,
-    /// The host has not responded since the end of the probe round with this sequence number. Later
-    /// attempts reuse the number.
+    /// The host has not responded to TCP since the time `since`, when the probe round with the
+    /// sequence number `seq_no` ended. Further TCP pings to the host reuse that number.
     Silent {
         since: Instant,
         seq_no: u32,
     },
-    /// The host has responded once, or the network is at fault. Later silence is ignored, as it may
-    /// be packet loss.
+    /// The host counts as up, because it has responded once or because so many hosts are silent
+    /// that the network is to blame. Later silence is ignored, as it may be packet loss.
     Running,
 }
 
@@ -175,7 +178,8 @@ impl Suspicion {
         self.early_deadline = None;
     }
 
-    /// Whether the suspicion has all wanted confirmations.
+    /// Whether enough other members have confirmed the suspicion to reduce its timeout to the
+    /// minimum.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmations >= self.timeouts.confirmations_max
     }

@@ -9,13 +9,14 @@ use super::timers::Timer;
 use super::{Event, Node, Profile, StreamRequest};
 use crate::wire::message::{FailureReport, NodeState, PushNode, PushPull, Versions, socket_addr};
 
-/// Table size up to which every member exchanges states once per interval.
+/// Largest member table for which the configured push/pull interval applies unscaled. For larger
+/// tables, the interval grows.
 const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 
-/// How long after startup or an address change this node re-announces itself with every state
-/// exchange. A peer that knows the node at another address ignores the announcement until the old
-/// address has expired. Members with lazy push do not need the repetition, because they compare
-/// their member tables.
+/// For this long after startup or an address change, this node announces itself again with every
+/// periodic state exchange. The repetition is needed because a peer that knows this node at another
+/// address ignores the announcement until the old address has expired. It is skipped if all members
+/// support lazy push, because such members compare their member tables instead.
 const SELF_REANNOUNCE_WINDOW: Duration = Duration::from_secs(300);
 
 /// Error for a state exchange in which one node speaks a protocol version that another does not
@@ -36,8 +37,9 @@ pub struct MergeError {
 }
 
 impl Node {
-    /// Returns the local state for an exchange. Call this before merging the peer's state: a
-    /// restarted peer must see its stale entry in this table, so that it knows to refute it.
+    /// Returns the local member table for a state exchange. Call this before merging the peer's
+    /// state. A peer that has restarted must find its stale entry in the returned table, so that it
+    /// knows to refute that entry.
     pub fn local_push_pull_state(&self, join: bool) -> PushPull {
         self.push_pull_for_profile(join, self.config.profile)
     }
@@ -79,8 +81,8 @@ impl Node {
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
         self.advance_clock(now);
         if self.is_detached {
-            // The sender is the first row of its table. Remember it, so that the application can
-            // test whether it is reachable.
+            // A detached node merges nothing. But remember the sender, which is the first row of
+            // its table, so that the application can test whether the sender is reachable.
             if let Some(sender) = remote.nodes.first() {
                 self.remember_unknown_node(now, sender, NodeState::Left);
             }
@@ -124,7 +126,8 @@ impl Node {
                 }
                 return;
             }
-            // A death in a table is verified first: the accused member gets the chance to refute.
+            // Do not accept a peer's claim that a live member is suspect or dead. Sample the row
+            // for verification instead, so that the accused member gets the chance to refute.
             (NodeState::Suspect | NodeState::Dead, Some(entry))
                 if entry.state == NodeState::Alive
                     && (entry.incarnation..u32::MAX).contains(&node.incarnation) =>
@@ -153,7 +156,8 @@ impl Node {
         }
     }
 
-    /// Checks that every node of both tables speaks a version that all alive nodes of both support.
+    /// Checks protocol compatibility across the local and the remote member table. Every node must
+    /// speak a version that all alive nodes support.
     fn check_versions(&self, remote: &[PushNode]) -> Result<(), MergeError> {
         let local = self
             .table
@@ -193,9 +197,10 @@ impl Node {
         self.config.push_pull_interval * push_pull_scale(self.table.len())
     }
 
-    /// Reschedules the next state exchange after the table has grown. If the period becomes longer,
-    /// the next exchange gets a random phase of the new period: members that learn of many others
-    /// at the same time must not all exchange states at once.
+    /// Reschedules the next state exchange after the member table has grown. If that makes the
+    /// interval longer, the next exchange is moved to a random time within the new interval. The
+    /// randomness keeps members that learn of many others at the same time from all exchanging
+    /// states at once.
     pub(super) fn reschedule_push_pull(&mut self, now: Instant) {
         let scale = push_pull_scale(self.table.len());
         if scale > self.push_pull_scale && !self.config.push_pull_interval.is_zero() {

@@ -37,8 +37,8 @@ pub struct Member {
     pub silent_since: Option<Instant>,
 }
 
-/// The latest accepted alive message of a node, without its incarnation. Go compares these fields
-/// as bytes, so they are forwarded exactly as received.
+/// The content of a node's latest accepted alive message, without its incarnation. Go memberlist
+/// compares these fields byte for byte, so they are stored and forwarded exactly as received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) name: String,
@@ -64,7 +64,8 @@ pub(super) struct MemberEntry {
     pub(super) state: NodeState,
 }
 
-/// Timestamps that rate-limit repeated messages about one node. Few nodes have any.
+/// Timestamps that rate-limit repeated messages and events about one node. Most nodes never need
+/// them.
 #[derive(Debug, Default)]
 pub(super) struct RateLimits {
     /// When the local node last replied to a stale message about the member. It replies to a stale
@@ -168,7 +169,7 @@ fn announcement_from_alive(alive: Alive) -> Announcement {
     }
 }
 
-/// All entries, the local node included. Dead ones remain until they are reaped.
+/// The table of all known nodes, including the local one. Dead nodes remain until they are reaped.
 #[derive(Debug, Default)]
 pub(super) struct MemberTable {
     /// The entries, in order of insertion.
@@ -177,7 +178,7 @@ pub(super) struct MemberTable {
     name_index: NameIndex,
     /// Indices into `entries`, in probe order.
     order: Vec<u32>,
-    /// Position of the probe cycle in `order`.
+    /// Index into `order` of the next member to probe.
     cursor: usize,
 }
 
@@ -253,9 +254,9 @@ impl MemberTable {
         self.cursor = 0;
     }
 
-    /// Returns the name of the next live member to probe, skipping the local node `us`. At the end
-    /// of a probe cycle, it also shuffles the order and removes the entries for which `expired` is
-    /// true; these are the second return value.
+    /// Returns the name of the next live member to probe, skipping the local node `local_name`. At
+    /// the end of a probe cycle, this also shuffles the probe order and removes the entries for
+    /// which `expired` is true. The removed entries are the second return value.
     pub(super) fn next_probe(
         &mut self,
         local_name: &str,
@@ -286,8 +287,8 @@ impl MemberTable {
         (None, reaped)
     }
 
-    /// Returns up to `count` different entries for which `wanted` holds. Every set is equally
-    /// likely.
+    /// Returns up to `count` distinct random entries for which `wanted` returns `true`. Every such
+    /// selection is equally likely.
     pub(super) fn sample(
         &self,
         rng: &mut Pcg64Mcg,

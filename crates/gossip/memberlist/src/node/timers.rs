@@ -28,11 +28,12 @@ pub(super) enum Timer {
     Reminder(String),
     /// Ping the named node's disputed addresses again, or resolve the conflict.
     AddressConflict(String),
-    /// The time for accused members to refute has expired.
+    /// An accused member's time to refute a suspect or dead report is over.
     ConflictChecks,
     /// The next gossip round is due. Armed only while broadcasts are queued.
     Gossip,
-    /// Requested messages are late: request the missing ones again.
+    /// Application messages that were requested through lazy push have not arrived: request them
+    /// again.
     RetryRequests,
     /// The next state exchange is due.
     PushPull,
@@ -42,14 +43,14 @@ pub(super) enum Timer {
     Rejoin,
     /// Try to generate a cluster identity: there is none yet, and no member has joined for a while.
     CreateClusterId,
-    /// Choose a cluster: a seed has replied from another one, and the other seeds have had time to
-    /// reply.
+    /// Choose which cluster to belong to. A seed has replied from another cluster, and the other
+    /// seeds have now had time to reply.
     ClusterChoice,
     /// Contact the missing seeds, after this node has changed clusters or a member has left.
     JoinSeeds,
 }
 
-/// Armed timers, at most one deadline each.
+/// The set of armed timers. Each timer has at most one deadline.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     order: BTreeSet<(Instant, Timer)>,
@@ -57,7 +58,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets or moves the deadline.
+    /// Arms `timer` for the time `at`, replacing its previous deadline if it has one.
     pub(super) fn arm(&mut self, timer: Timer, at: Instant) {
         if let Some(old) = self.at.insert(timer.clone(), at) {
             self.order.remove(&(old, timer.clone()));
@@ -65,7 +66,8 @@ impl Timers {
         self.order.insert((at, timer));
     }
 
-    /// Sets the deadline, unless an earlier one is set.
+    /// Arms `timer` for the time `at`. If it is already armed for an earlier time, that deadline is
+    /// kept.
     pub(super) fn arm_no_later_than(&mut self, timer: Timer, at: Instant) {
         if self.at.get(&timer).is_none_or(|armed| at < *armed) {
             self.arm(timer, at);
@@ -82,7 +84,7 @@ impl Timers {
         self.at.contains_key(timer)
     }
 
-    /// Returns the earliest deadline of any timer except `but`.
+    /// Returns the earliest deadline of any timer except `excluded`.
     pub(super) fn next_deadline_except(&self, excluded: &Timer) -> Option<Instant> {
         let mut others = self.order.iter().filter(|(_, timer)| timer != excluded);
         others.next().map(|(at, _)| *at)

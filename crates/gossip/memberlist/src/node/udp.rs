@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use super::{Node, StreamRequest, timers::Timer};
 
-/// Number of consecutive probe rounds, of ten pings each, in which only TCP succeeds before UDP
-/// counts as blocked.
+/// UDP to a member counts as blocked after this many consecutive probe rounds in which only the TCP
+/// ping succeeded. Each round sends ten UDP pings.
 const TCP_ONLY_ROUNDS_THRESHOLD: u32 = 3;
-/// Minimum time between state exchanges with one member in place of gossip.
+/// Minimum time between two state exchanges with a member that is reachable only by TCP. These
+/// exchanges replace the gossip datagrams to that member.
 const TCP_ONLY_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of members tracked as possibly or certainly unreachable by UDP.
 const TRACKED_UDP_PATHS_MAX: usize = 1024;
@@ -62,7 +63,7 @@ impl UdpPaths {
         self.version += u64::from(removed.is_some_and(|path| path.is_blocked()));
     }
 
-    /// Records a running member that has not answered a direct ping.
+    /// Records that a member missed a direct ping although it is up.
     pub(super) fn record_missed_ping(&mut self, name: &str) {
         if self.unanswered.len() < TRACKED_UDP_PATHS_MAX {
             self.unanswered.insert(name.to_owned());
@@ -114,8 +115,9 @@ impl Node {
             .is_some_and(UdpReachability::is_blocked)
     }
 
-    /// Handles a probe round in which only the TCP ping succeeded. Exchanges states, as gossip may
-    /// have been lost too, and probes again at once until it is certain that UDP is blocked.
+    /// Handles a probe round in which only the TCP ping succeeded. Gossip to the member may have
+    /// been lost too, so this starts a state exchange with it. While it is not yet certain that UDP
+    /// is blocked, this also probes the member again at once.
     pub(super) fn handle_tcp_only_ack(&mut self, now: Instant, name: String, addr: SocketAddr) {
         let udp = &mut self.udp_paths;
         if udp.paths.len() >= TRACKED_UDP_PATHS_MAX && !udp.paths.contains_key(&name) {
@@ -148,9 +150,9 @@ impl Node {
         self.exchange_with_tcp_only_member(now, &name);
     }
 
-    /// Exchanges states with a member that is reachable only by TCP. An exchange that comes too
-    /// soon after the last one is delayed rather than skipped, since the update may leave the
-    /// broadcast queue in the meantime.
+    /// Exchanges states with a member that is reachable only by TCP. If the last exchange was too
+    /// recent, the new one is delayed. It must not be skipped, because the broadcast that triggered
+    /// it may leave the queue before it can trigger another.
     pub(super) fn exchange_with_tcp_only_member(&mut self, now: Instant, name: &str) {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;
@@ -165,8 +167,8 @@ impl Node {
         }
     }
 
-    /// Requests a state exchange if UDP to this address may be blocked. Returns `true` if it is
-    /// known to be blocked, so that a gossip datagram would be lost.
+    /// Requests a state exchange with `to` if UDP to that address may be blocked. Returns `true` if
+    /// UDP is known to be blocked, in which case the caller should not send its gossip datagram.
     pub(super) fn replace_gossip_by_exchange(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);

@@ -8,8 +8,8 @@ use crate::node::{Event, Member, Node, StreamRequest};
 
 /// An application on a simulated host. All times come from that host's clock.
 pub trait Application {
-    /// Handles an event of the node. Broadcasts go into `node`; requests for connections are
-    /// returned.
+    /// Handles an event from the node. The application queues its broadcasts directly on `node`,
+    /// and returns its requests for TCP connections.
     fn handle_event(&mut self, now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest>;
 
     /// Time of the next call to [`Application::handle_timeout`].
@@ -17,22 +17,23 @@ pub trait Application {
         None
     }
 
-    /// Handles the expiry of the deadline.
+    /// Called when the deadline from [`Application::poll_timeout`] has passed.
     fn handle_timeout(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
         let _ = (now, node);
         Vec::new()
     }
 
-    /// Returns the state that opens a state exchange with `peer`. The peer is `None` if unknown,
-    /// and may be considered dead.
+    /// Returns the application state that opens a state exchange with `peer`. `peer` is `None` if
+    /// it is not in the member table, and may be a member that is considered dead.
     fn initial_state(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes;
 
-    /// Returns the reply to the peer's state `theirs`. Called before that state is merged.
+    /// Returns the application state to send in reply to `peer_state`. Called before `peer_state`
+    /// is merged.
     fn reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
 
-    /// Returns the state that opens an exchange with `peer` without tables, where `members` is the
-    /// digest of the local table. `None` requests an exchange with tables. If the digests differ,
-    /// the application requests a full exchange.
+    /// Returns the state that opens an exchange with `peer` without member tables, or `None` for an
+    /// exchange with tables. `table_digest` is the digest of the local member table. If the two
+    /// sides' digests differ, the application requests a full exchange.
     fn initial_state_without_table(
         &self,
         now: Instant,
@@ -43,8 +44,8 @@ pub trait Application {
         None
     }
 
-    /// Returns the reply to the peer's state `theirs`, which arrived without a member table. Return
-    /// `None` to reply with the local member table anyway.
+    /// Returns the reply to `peer_state`, which arrived without a member table. Return `None` to
+    /// reply with the local member table anyway.
     fn reply_without_table(
         &self,
         now: Instant,

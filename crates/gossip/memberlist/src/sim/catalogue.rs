@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::application::Application;
 use crate::node::{Event, Member, Node, StreamRequest};
 
-/// Newest record of each key.
+/// A minimal gossip application that keeps the newest version number of each key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Catalogue {
     records: BTreeMap<String, u64>,
@@ -67,7 +67,7 @@ impl Catalogue {
 }
 
 impl Application for Catalogue {
-    /// Forwards new records.
+    /// Merges received records, and broadcasts those that were new.
     fn handle_event(&mut self, _now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest> {
         let new_records: Vec<(String, Bytes)> = match event {
             Event::Message(bytes) => self

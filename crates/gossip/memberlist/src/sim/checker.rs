@@ -32,11 +32,12 @@ use crate::wire::message::{Message, NodeState};
 const PACKET_BUDGET_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
-/// Number of parts of a compound message that every peer can read.
+/// Maximum number of parts in a compound message; Go Sidecar misreads more.
 const COMPOUND_PARTS_MAX: usize = 127;
-/// Limit on requests answered per datagram.
+/// Maximum number of pings and relay requests that a node may answer per received datagram.
 const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
-/// Limit on timers that do not belong to a suspect or a relay.
+/// Maximum number of armed timers, not counting those for suspects, relayed pings and address
+/// conflicts.
 const GENERAL_TIMERS_MAX: usize = 10;
 /// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
 const REMINDER_TIMERS_MAX: usize = 4;
@@ -44,7 +45,7 @@ const REMINDER_TIMERS_MAX: usize = 4;
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
-/// Input that made a node act.
+/// The kind of input that triggers one step of a simulated node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepTrigger {
     Datagram { from: SocketAddr },
@@ -71,9 +72,10 @@ pub struct OptionalInvariants {
     pub no_suspicion: bool,
     /// Whether any death is a violation.
     pub no_death: bool,
-    /// Name of a member that is leaving, and is therefore exempt from `no_suspicion`. Go Sidecar's
-    /// profile sends *left* as *dead* in state exchanges. If such an exchange overtakes the leave
-    /// message, the receiver suspects the member.
+    /// Name of a member that is leaving, and is therefore exempt from `no_suspicion`. The exemption
+    /// is needed because the Go Sidecar profile sends the state *left* as *dead* in state
+    /// exchanges. If such an exchange arrives before the leave message, the receiver suspects the
+    /// member.
     pub leaver: Option<String>,
     /// Names of the members that must not become alive again.
     pub gone: BTreeSet<String>,
@@ -85,8 +87,8 @@ struct ObservedRow {
     incarnation: u32,
     addr: SocketAddr,
     since: Instant,
-    /// Smaller and larger size of the member table, before and after the step in which the member
-    /// entered this state. The suspicion timeout depends on that size.
+    /// The member table's size before and after the step in which the member entered this state, as
+    /// (smaller, larger). The suspicion timeout depends on the table's size.
     rows: (usize, usize),
 }
 
@@ -121,7 +123,8 @@ pub struct Checker {
     /// Whether the host is running, by host name. `clusters` holds each host's cluster name.
     running: BTreeMap<String, bool>,
     clusters: BTreeMap<String, String>,
-    /// Highest incarnation that a node has had itself or that the scenario has forged, by name.
+    /// For each node name, the highest incarnation that the node has really had, or that the
+    /// scenario has forged for it.
     highest_incarnations: BTreeMap<String, u32>,
     /// Whether datagrams are damaged in transit, so that their contents may match no real
     /// announcement.
@@ -133,7 +136,8 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// Creates a checker. `damaged` tells whether the network damages datagrams.
+    /// Creates a checker. `corrupts_datagrams` tells whether the simulated network damages
+    /// datagrams.
     pub fn new(corrupts_datagrams: bool) -> Self {
         Self {
             corrupts_datagrams,
@@ -176,7 +180,8 @@ impl Checker {
         }
     }
 
-    /// Marks a name as still running after a second host with the same name has stopped.
+    /// Records that a host with this name is running. Call this when two hosts share a name and
+    /// only one of them has stopped.
     pub fn mark_running(&mut self, name: &str) {
         self.running.insert(name.to_owned(), true);
     }
@@ -191,8 +196,8 @@ impl Checker {
         *highest = (*highest).max(incarnation);
     }
 
-    /// Returns a running host and a live member of its table that it has not pinged directly since
-    /// `since`.
+    /// Finds a running host that has not pinged one of its live members directly since the time
+    /// `since`. Returns the names of that host and that member.
     pub fn find_unpinged_member(&self, since: Duration) -> Option<(String, String)> {
         let running = |view: &&ObservedNode| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
@@ -305,7 +310,8 @@ impl Checker {
                 .find(|row| row.addr == transmit.to)
                 .and_then(|row| {
                     let before = view.rows.get(row.name)?;
-                    // A reminder is sent only to its suspect and is not gossip.
+                    // A datagram with only a suspect message about its receiver is a reminder, not
+                    // gossip.
                     let reminder = matches!(
                         &messages[..],
                         [Message::Suspect(suspect)] if suspect.node == row.name
@@ -338,7 +344,7 @@ impl Checker {
         false_death
     }
 
-    /// Checks a node after a step, when its datagrams have been sent.
+    /// Checks a node's invariants at the end of a step, after its datagrams have been sent.
     pub(super) fn end_step(
         &mut self,
         id: HostId,
@@ -388,7 +394,8 @@ impl Checker {
             node.counters().old_accusations_answered - view.counters.old_accusations_answered;
         let reminded = node.counters().suspects_reminded - view.counters.suspects_reminded;
         let checks = node.counters().accused_asked - view.counters.accused_asked;
-        // A node's address change is sent to every member.
+        // An address change is sent directly to every member, so allow one datagram per table row
+        // for each.
         let moves = (node.counters().moves - view.counters.moves) * rows as u64;
         // Datagrams allowed for probing: a direct ping, indirect ping requests, responses for
         // relayed pings, and pings to addresses with a name conflict.
@@ -396,7 +403,8 @@ impl Checker {
         let (name, most) = match step {
             StepTrigger::Datagram { .. } => (
                 "P15 amplification",
-                // The extra 2 allow a ping for a queued probe round and one for a new suspect.
+                // The `+ 2` allows for two more pings: one that starts a queued probe round, and
+                // one to a new suspect.
                 REPLIES_PER_DATAGRAM_MAX + ended + repeated + checks + answered + moves + 2,
             ),
             StepTrigger::Timeout => {
@@ -471,8 +479,9 @@ impl Checker {
         (node.timers_len() > most).then(|| ("P17 timers", format!("{} armed", node.timers_len())))
     }
 
-    /// Checks that the gossip timer is armed at its regular pace while broadcasts are queued and a
-    /// receiver exists, and for at most one more tick after that.
+    /// Checks the gossip timer. While broadcasts are queued and a receiver exists, it must be armed
+    /// for at most one gossip interval ahead. Once the queues are empty, it may fire at most once
+    /// more.
     fn check_gossip(
         &mut self,
         id: HostId,
@@ -522,8 +531,9 @@ impl Checker {
             !is_live(seen.state) && local_now.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
-        // Find out whether a death in this step came from this node's own suspicion. A timer may
-        // also apply a death that a peer declared, after this node has verified it.
+        // Find out whether a death in this step came from this node's own suspicion. A timeout step
+        // alone does not prove that, because a timer also applies deaths that a peer declared and
+        // this node has verified.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
             step == StepTrigger::Timeout && reported(node.counters()) == reported(&view.counters);

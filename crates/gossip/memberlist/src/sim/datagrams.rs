@@ -58,7 +58,8 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Whether a datagram passes its link.
+    /// Decides whether a datagram gets through the link from `from` to `to`, and counts the cause
+    /// if it is dropped.
     fn datagram_passes_link(&mut self, from: HostId, to: HostId, length: usize) -> bool {
         let link = self.links.link(from, to);
         let cut =

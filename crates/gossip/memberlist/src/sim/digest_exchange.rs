@@ -11,9 +11,9 @@ const TABLE_COMPARISON_MAGIC: u8 = 0xb1;
 pub(super) enum TableComparison {
     /// Digest of the sender's table.
     Digest(u64),
-    /// The sender's table has the same digest.
+    /// Reply to a digest: the responder's member table has the same digest.
     Same,
-    /// The sender's table has another digest.
+    /// Reply to a digest: the responder's member table has a different digest.
     Differ,
 }
 

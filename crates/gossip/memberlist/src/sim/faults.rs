@@ -10,7 +10,7 @@ use rand_pcg::Pcg64Mcg;
 
 use super::HostId;
 
-/// Faults of the whole network. Shares are probabilities, 0 to 1.
+/// Latency and faults that apply to the whole network. Each "share" is a probability from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Faults {
     /// Shortest one-way delay.
@@ -35,7 +35,7 @@ pub struct Faults {
     pub corruption: f64,
     /// Share of connections refused.
     pub stream_refused: f64,
-    /// Share of connections that break in the middle of either message.
+    /// Share of connections that break in the middle of the request or of the reply.
     pub stream_cut: f64,
     /// Share of connections that take `stream_slow_delay` longer each way.
     pub stream_slow: f64,
@@ -74,7 +74,8 @@ impl Faults {
         (self.latency_min + above.mul_f64(share)).min(self.latency_max)
     }
 
-    /// Returns `bytes` with up to four bytes changed, or truncated.
+    /// Returns a damaged copy of `bytes`, which is either truncated or has up to four bytes
+    /// changed.
     pub(super) fn corrupt_datagram(bytes: &Bytes, rng: &mut Pcg64Mcg) -> Bytes {
         let mut damaged = bytes.to_vec();
         if damaged.is_empty() {
@@ -99,7 +100,8 @@ const FIREWALL_REPLY_WINDOW: Duration = Duration::from_secs(30);
 /// other direction work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Firewall {
-    /// Blocks the destination port. This also drops all datagrams, since replies use that port too.
+    /// Drops all datagrams in the blocked direction. That includes replies, because they go to the
+    /// same gossip port as any other datagram.
     Stateless,
     /// Lets datagrams through for a while after one was sent in the opposite direction.
     Stateful,
@@ -108,7 +110,8 @@ pub enum Firewall {
     Nat,
 }
 
-/// Faults of one direction between two hosts. Times are since the start.
+/// Faults of the link from one host to another, in that direction only. Times count from the start
+/// of the simulation.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LinkFaults {
     /// Time until which the link blocks both datagrams and streams.
@@ -162,15 +165,17 @@ impl Links {
         (a == b || self.open.contains(&(a, b))) && self.link(from, to).cut_until <= now
     }
 
-    /// Whether a connection can be opened: both directions are needed.
+    /// Whether `from` can open a connection to `to`. Traffic must pass in both directions, and no
+    /// firewall may block `from`.
     pub(super) fn can_connect(&self, from: HostId, to: HostId, now: Duration) -> bool {
         self.is_reachable(from, to, now)
             && self.is_reachable(to, from, now)
             && self.link(from, to).firewall.is_none()
     }
 
-    /// Whether a datagram passes the firewall. `is_translated` tells whether it goes to a port of a
-    /// NAT.
+    /// Whether the firewall between two hosts, if any, lets a datagram through. `is_translated`
+    /// tells whether the datagram is addressed to the receiver's NAT-translated port instead of its
+    /// real one.
     pub(super) fn firewall_admits(
         &self,
         from: HostId,

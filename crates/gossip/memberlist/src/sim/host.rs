@@ -11,7 +11,8 @@ use super::application::Application;
 use super::clock::Clock;
 use crate::node::{Config, Event, Node, SharedRow, StreamRequest, TcpOutcome};
 
-/// Number of datagrams that a host with a slow processor handles before its timers fire.
+/// Maximum number of queued datagrams that a host with a slow processor handles before it fires its
+/// due timers.
 pub(super) const DATAGRAMS_BEFORE_TIMERS_MAX: usize = 64;
 
 /// The request or reply of a state exchange, while in transit.
@@ -25,7 +26,8 @@ pub(super) enum ExchangeData {
 }
 
 impl ExchangeData {
-    /// Returns the part that arrives when the connection breaks.
+    /// Returns what the receiver gets if the connection breaks mid-transfer: the first half of
+    /// encoded bytes, or nothing for unencoded rows.
     pub(super) fn truncated(&self) -> Self {
         match self {
             Self::Encoded(bytes) => Self::Encoded(bytes.slice(..bytes.len() / 2)),
@@ -90,7 +92,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Counts a datagram with this payload.
+    /// Counts a sent datagram with `length` bytes of payload.
     pub(super) fn record_datagram(&mut self, length: usize) {
         self.datagrams += 1;
         self.datagram_bytes += length as u64 + 28;
@@ -143,7 +145,7 @@ pub(super) struct Host<A> {
     pub(super) frozen_until: Duration,
     /// Time until which the host runs its timers but reads no messages.
     pub(super) reads_paused_until: Duration,
-    /// Processing time of a datagram.
+    /// Simulated time that the host needs to process one datagram.
     pub(super) handling: Duration,
     pub(super) inbox: VecDeque<Delivery>,
     pub(super) inbox_max: usize,
@@ -156,7 +158,8 @@ pub(super) struct Host<A> {
 }
 
 impl<A: Application> Host<A> {
-    /// Passes an event to the application. Returns its requests for connections.
+    /// Passes an event to the application, and returns the TCP connections that the application
+    /// requests in response.
     pub(super) fn deliver_event(
         &mut self,
         now: Duration,

@@ -20,7 +20,7 @@ use super::stats::Tally;
 use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest};
 use crate::wire::message::NodeState;
 
-/// Interval at which a wait condition is checked.
+/// Interval of virtual time at which [`Network::wait_until`] checks its condition.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of datagrams that fit the socket buffer of an ordinary host.
@@ -154,7 +154,7 @@ impl<A: Application> Network<A> {
         Ok(())
     }
 
-    /// Settings of a host for its next start.
+    /// Returns a host's settings for modification. Changes take effect at its next start.
     pub fn config_mut(&mut self, id: HostId) -> &mut Config {
         &mut self.hosts[id].config
     }
@@ -169,8 +169,8 @@ impl<A: Application> Network<A> {
         self.tally.moves += 1;
     }
 
-    /// Cuts the power or the link of a host. From then on it is silent, while a host with a crashed
-    /// agent still refuses connections.
+    /// Stops a host as if it had lost power or its network link. From then on it does not respond
+    /// at all, unlike a host whose agent has crashed, which still refuses connections.
     pub fn cut_power(&mut self, id: HostId) {
         self.crash(id);
         self.hosts[id].powered_off = true;
@@ -219,8 +219,7 @@ impl<A: Application> Network<A> {
         self.step_node(id, StepTrigger::Api, |_, _| ());
     }
 
-    /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
-    /// `inbox_max`.
+    /// Sets how long a host takes to process each datagram, and how many datagrams its inbox holds.
     pub fn set_processing_limits(
         &mut self,
         id: HostId,
@@ -238,7 +237,8 @@ impl<A: Application> Network<A> {
         self.set_processing_limits(id, Duration::ZERO, INBOX_DATAGRAMS_MAX);
     }
 
-    /// Sets the clock of a host that is down: ahead by `offset`, and fast by `rate_ppm`.
+    /// Sets the clock of a host, which must be down. The clock is `offset` ahead of virtual time,
+    /// and runs fast by `rate_ppm` parts per million.
     pub fn set_clock(&mut self, id: HostId, offset: Duration, rate_ppm: i32) {
         debug_assert!(self.hosts[id].node.is_none(), "a clock never jumps");
         self.hosts[id].clock = Clock::new(self.start, offset, rate_ppm);
@@ -310,8 +310,8 @@ impl<A: Application> Network<A> {
         self.faults = faults;
     }
 
-    /// Sets whether events for applications are kept for [`Network::events`]. Default yes; large
-    /// clusters have millions.
+    /// Sets whether the nodes' events are recorded for [`Network::events`]. Default yes. Turn it
+    /// off for large clusters, which produce millions of events.
     pub fn set_event_recording(&mut self, record: bool) {
         self.record_events = record;
     }
@@ -340,16 +340,16 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Fills the tables of all running hosts with each other, as if they had been members for long.
-    /// This creates a large cluster at once, for measurements. Applications are not notified, and
-    /// no invariant is checked.
+    /// Adds every running host to the member table of every other, as if they had long been
+    /// members. This creates a large cluster at once, for measurements. Applications are not
+    /// notified, and no invariant is checked.
     pub fn prefill_tables(&mut self) {
         let all: Vec<HostId> = (0..self.hosts.len()).collect();
         self.prefill_tables_of(&all);
     }
 
-    /// Like [`Network::prefill_tables`] for the hosts in `part`. In their tables all other hosts
-    /// have been dead for an hour.
+    /// Like [`Network::prefill_tables`], but fills only the tables of the hosts in `part`. Those
+    /// tables list every host outside `part` as having been dead for an hour.
     pub fn prefill_tables_of(&mut self, part: &[HostId]) {
         let mut inside = vec![false; self.hosts.len()];
         for &id in part {
@@ -410,7 +410,8 @@ impl<A: Application> Network<A> {
         self.hosts[id].traffic
     }
 
-    /// Calls `act` with a running node.
+    /// Calls `act` with a host's node and its local time, then processes the node's outputs.
+    /// Returns `None` if the host is down.
     pub fn with_node<T>(
         &mut self,
         id: HostId,
@@ -471,8 +472,8 @@ impl<A: Application> Network<A> {
         tally
     }
 
-    /// Gives access to the network's own counters, so that the caller can count events that only it
-    /// knows of.
+    /// Returns the network's event counters for modification, so that a scenario can count events
+    /// that the network cannot see.
     pub fn tally_mut(&mut self) -> &mut Tally {
         &mut self.tally
     }
@@ -514,7 +515,8 @@ impl<A: Application> Network<A> {
         hosts.filter_map(|(id, host)| Some((id, host.node.as_ref()?)))
     }
 
-    /// Whether all running hosts agree that exactly they are alive, at the same incarnations.
+    /// Whether every running host lists exactly the running hosts as members, all alive and at the
+    /// same incarnations.
     pub fn converged(&self) -> bool {
         let running: BTreeMap<&str, &Node> = self
             .running_nodes()
@@ -669,7 +671,8 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Calls `act` with a running node and carries out the resulting outputs.
+    /// Calls `act` with a host's node and processes the node's outputs, as one step for the
+    /// invariant checker. Returns `None` if the host is down.
     pub(super) fn step_node<T>(
         &mut self,
         id: HostId,
@@ -694,7 +697,8 @@ impl<A: Application> Network<A> {
         Some(result)
     }
 
-    /// Carries out the outputs of a host's node.
+    /// Sends the datagrams, opens the connections and delivers the events that a host's node has
+    /// queued.
     fn process_outputs(&mut self, id: HostId, step: StepTrigger) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
@@ -764,7 +768,7 @@ impl<A: Application> Network<A> {
         self.by_addr.get(&addr).copied()
     }
 
-    /// Adds values to the trace hash.
+    /// Mixes `words` and the current time into the hash that [`Network::trace_hash`] returns.
     pub(super) fn hash_into_trace(&mut self, words: &[u64]) {
         let now = self.now.as_nanos() as u64;
         for word in words.iter().chain([&now]) {

@@ -71,10 +71,10 @@ tally! {
         brief_sides,
         /// Full state exchanges started because the digests of two member tables differed.
         tables_exchanged,
-        /// Connections refused, broken or delayed at random.
+        /// Connections that the simulated network refused, broke or delayed as a random fault.
         streams_harmed,
-        /// Datagrams with parts that a node could not read. Zero between nodes of this
-        /// implementation on a network that does not damage datagrams.
+        /// Datagrams with parts that a node could not decode. This stays zero if all nodes run this
+        /// implementation and the network does not damage datagrams.
         unreadable,
         /// Datagrams forged by the scenario.
         forged,
@@ -88,7 +88,7 @@ tally! {
         power_cuts,
         /// Hosts restarted.
         restarts,
-        /// Hosts restarted at another address.
+        /// Hosts that were moved to another address.
         moves,
         /// Hosts frozen.
         freezes,
@@ -104,7 +104,7 @@ tally! {
         gossip_to_suspects,
         /// Gossip datagrams sent to members considered dead.
         gossip_to_dead,
-        /// Pings sent to a member by relays.
+        /// Pings that members sent on behalf of another member (indirect probes).
         pings_relayed,
         /// Acks that came back through a relay.
         acks_relayed,
@@ -130,7 +130,7 @@ tally! {
         suspicions,
         /// Suspicions that expired.
         deaths_declared,
-        /// Suspicions that ended early because the host was silent.
+        /// Suspicions that ended early because the host did not respond to TCP connection attempts.
         silent_deaths,
         /// Suspect or dead messages that the accused nodes refuted.
         refutations,
@@ -138,13 +138,14 @@ tally! {
         accusations_repeated,
         /// Members contacted directly to verify a peer's report that they are suspect or dead.
         accused_asked,
-        /// Directly contacted members that refuted the report in time.
+        /// Members that were asked directly to refute a suspect or dead report, and did so in time.
         accused_answered,
-        /// Already refuted suspect or dead messages that got another refutation.
+        /// Suspect or dead messages that a node had already refuted, and answered by resending its
+        /// alive message.
         old_accusations_answered,
         /// Suspect messages resent to suspects.
         suspects_reminded,
-        /// Announcements of a name from a second address.
+        /// Alive messages that announced a known node name from a different address.
         conflicts,
         /// Suspect or dead messages rejected because they could never be refuted.
         irrefutable_refused,
@@ -154,15 +155,19 @@ tally! {
         late_wakeups,
         /// Failed members and missing seeds that were contacted again.
         rejoin_attempts,
-        /// User broadcasts too long for a datagram.
+        /// Application broadcasts that were too long for a datagram, and were sent over TCP
+        /// instead.
         broadcasts_by_stream,
-        /// Datagrams sent ahead of the gossip round.
+        /// Datagrams with broadcasts that were sent immediately, without waiting for the next
+        /// gossip round.
         eager_datagrams,
         /// Messages sent on request after only their IDs had been gossiped.
         messages_fetched,
-        /// Requests for messages that were repeated because no answer arrived.
+        /// Repeated requests for missing application messages, sent because the earlier request got
+        /// no response.
         messages_wanted_again,
-        /// State exchanges requested because messages did not arrive after all requests.
+        /// State exchanges started because a missing application message did not arrive despite
+        /// repeated requests.
         messages_given_up,
     }
 }

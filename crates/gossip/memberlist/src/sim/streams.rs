@@ -437,7 +437,8 @@ impl DecodedExchange {
         }
     }
 
-    /// Whether the table is missing. A real table is never empty, as it includes its owner.
+    /// Whether the sender omitted its member table. An empty table means that, since a real one
+    /// lists at least its sender.
     fn omits_member_table(&self) -> bool {
         match self {
             Self::Message(exchange) => exchange.nodes.is_empty(),

@@ -20,21 +20,23 @@ use super::keyring::{Key, Keyring, NONCE_BYTES, Nonce, TAG_BYTES};
 use super::limits::{LABEL_BYTES_MAX, SEALED_STREAM_BYTES_MAX};
 use super::type_id;
 
-/// Bytes an envelope adds to a datagram: version, nonce and tag.
+/// Number of bytes that encryption adds to a message: the version byte, the nonce and the
+/// authentication tag.
 pub const ENVELOPE_OVERHEAD_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
-/// Bytes before the envelope of a stream: type and length.
+/// Size of the header that precedes the encrypted content of a stream: one type byte and a
+/// four-byte length.
 pub(super) const STREAM_HEADER_BYTES: usize = 5;
 
-/// Block size of the padding of version 0, in bytes.
+/// Block size, in bytes, to which the plaintext is padded in version 0 of the encryption format.
 const PADDING_BLOCK_BYTES: usize = 16;
 
 /// The label and encryption that are added to sent messages and expected on received ones.
 #[derive(Debug, Clone)]
 pub struct Envelope {
-    /// Gossip label, which keeps clusters on one network from mixing by accident; it is no defence
-    /// against attacks. Empty for none, the only value that Go Sidecar and HashiCorp before 0.3
-    /// understand. At most [`LABEL_BYTES_MAX`] bytes.
+    /// Gossip label, which keeps clusters on one network from mixing by accident. It is no defence
+    /// against attacks. At most [`LABEL_BYTES_MAX`] bytes. An empty string means no label, which Go
+    /// Sidecar and HashiCorp's memberlist before 0.3 require.
     pub label: Arc<str>,
     /// The gossip keys. With `None`, only plaintext is sent and accepted.
     pub keyring: Option<Arc<Keyring>>,
@@ -74,13 +76,13 @@ pub enum StreamSide {
     Accepting,
 }
 
-/// Error that prevents sealing a message. The message must not be sent.
+/// Error from adding the label and encryption to a message. The message must not be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// No nonce is available.
     #[error("the system gives no random numbers")]
     NoNonce,
-    /// Peers would reject the message.
+    /// The encrypted message is larger than peers accept.
     #[error("encrypted message of {bytes} bytes: peers accept at most {SEALED_STREAM_BYTES_MAX}")]
     TooLarge {
         /// Size of the encrypted message, in bytes.
@@ -88,7 +90,7 @@ pub enum SealError {
     },
 }
 
-/// Version of an envelope, its first byte.
+/// Version of the encryption format, given by the first byte of an encrypted message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EnvelopeVersion {
     /// Plaintext padded to whole blocks. Accepted, but never written.
@@ -290,7 +292,8 @@ impl Envelope {
         Ok(rest)
     }
 
-    /// Compares a received label, empty for none, with the configured one.
+    /// Checks that a received label equals the configured one. `label` is empty if the input had
+    /// none.
     pub(super) fn expect_label(&self, label: &[u8]) -> Result<(), LabelProblem> {
         if label == self.label.as_bytes() {
             Ok(())
@@ -330,7 +333,7 @@ fn encrypt_envelope(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], mes
     out.extend_from_slice(&tag);
 }
 
-/// Decrypts an envelope. Returns its content and the key.
+/// Decrypts an encrypted message. Returns the plaintext and the key that decrypted it.
 fn decrypt_envelope(
     sealed: &[u8],
     keyring: &Keyring,
@@ -395,8 +398,9 @@ fn too_short_error(actual: usize, version: EnvelopeVersion) -> EncryptionProblem
     EncryptionProblem::TooShort { actual, expected }
 }
 
-/// Whether a datagram is certainly encrypted. The envelope versions 0 and 1 are also the type bytes
-/// of pings, so the two are told apart by the msgpack map that follows in a ping.
+/// Whether a datagram is certainly encrypted. Its first byte is not enough to tell, because the
+/// encryption versions 0 and 1 are also the type bytes of pings and indirect pings. In those, the
+/// second byte starts a msgpack map.
 fn is_certainly_encrypted(datagram: &[u8]) -> bool {
     let is_map = |marker| matches!(marker, 0x80..=0x8f | 0xde | 0xdf);
     datagram.len() >= ENVELOPE_OVERHEAD_BYTES
@@ -407,7 +411,8 @@ fn is_certainly_encrypted(datagram: &[u8]) -> bool {
 /// and log messages.
 fn looks_like_plaintext(datagram: &[u8]) -> bool {
     match datagram {
-        // A ping: a map with the name of a Go field as its first key.
+        // A plaintext ping or indirect ping: its type byte, then a msgpack map whose first key is a
+        // capitalised Go field name.
         [0 | 1, 0x80..=0x8f, 0xa1..=0xbf, b'A'..=b'Z', ..] => true,
         [type_id, ..] => (type_id::ACK..=type_id::CRC).contains(type_id),
         [] => false,

@@ -9,7 +9,7 @@ use super::limits::{
     CONTAINER_DEPTH_MAX, MESSAGES_PER_PACKET_MAX, MSGPACK_DEPTH_MAX, SEALED_STREAM_BYTES_MAX,
 };
 
-/// Maximum number of a peer's characters repeated in an error.
+/// Maximum number of characters of a peer's input that an error message quotes.
 pub const QUOTE_CHARS_MAX: usize = 64;
 
 /// Reason why input from a peer was dropped.
@@ -205,7 +205,7 @@ pub enum CompressionProblem {
     /// The algorithm is not LZW, the only one defined.
     #[error("algorithm {0}, expected 0 (LZW)")]
     Algorithm(u8),
-    /// A code that is not in the table yet.
+    /// The data contains an LZW code that is not in the decoder's table yet.
     #[error("invalid LZW code")]
     InvalidCode,
     /// The end code is missing.
@@ -271,7 +271,8 @@ pub enum StreamProblem {
         /// Largest accepted value.
         max: usize,
     },
-    /// The stream, or the compressed message in it, ends inside the message.
+    /// The input ends before the message is complete. The input is the stream, or the decompressed
+    /// content of a compressed message.
     #[error("stream ends inside a message, after {available} bytes")]
     Truncated {
         /// Number of bytes received.
@@ -282,7 +283,8 @@ pub enum StreamProblem {
     Ended,
 }
 
-/// Formats the bytes of a peer for a log line.
+/// Formats bytes received from a peer for a log line: quoted, escaped, and cut to
+/// [`QUOTE_CHARS_MAX`] characters.
 pub(super) fn quote_for_log(bytes: &[u8]) -> String {
     // A UTF-8 character has at most four bytes, so this prefix contains all characters to be
     // quoted.

@@ -26,7 +26,7 @@ pub type Nonce = [u8; NONCE_BYTES];
 /// Reason for rejecting a key or a change of the keyring. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
-    /// The key has an invalid length. Its bytes are not repeated here.
+    /// The key has this invalid length. The error omits the key's bytes, which are secret.
     #[error("gossip key of {0} bytes: expected 16, 24 or 32")]
     KeyLength(usize),
     /// A keyring without keys.
@@ -74,7 +74,8 @@ impl Key {
         Ok(Self(Arc::new(KeyMaterial { bytes, cipher })))
     }
 
-    /// Returns the bytes, for storing the key or sending it encrypted. Wipe every copy.
+    /// Returns the key's secret bytes, so that it can be stored or sent over an encrypted channel.
+    /// The caller must wipe every copy that it makes.
     pub fn secret_bytes(&self) -> &[u8] {
         &self.0.bytes
     }
@@ -125,8 +126,8 @@ impl fmt::Debug for Key {
     }
 }
 
-/// One to [`KEYS_MAX`] distinct keys. The first, the primary one, encrypts; all decrypt, tried in
-/// order.
+/// One to [`KEYS_MAX`] distinct keys. The first key is the primary one, and is used to encrypt. To
+/// decrypt, all keys are tried in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<Key>,

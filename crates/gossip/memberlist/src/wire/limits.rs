@@ -42,8 +42,8 @@ pub const KEYS_MAX: usize = 16;
 /// Maximum number of bytes read from one stream.
 pub const STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// Maximum number of entries in a push/pull table. The bytes present also limit it; see
-/// [`PUSH_NODE_BYTES_MIN`].
+/// Maximum number of entries in a push/pull table. For a compressed message, the declared count is
+/// also limited by how many entries fit into its size; see [`PUSH_NODE_BYTES_MIN`].
 pub const PUSH_NODES_MAX: usize = 65_536;
 
 /// Minimum size of a valid entry of a push/pull table, in bytes.

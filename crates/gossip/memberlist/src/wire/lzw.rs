@@ -5,14 +5,14 @@ use weezl::{BitOrder, LzwError, LzwStatus, decode::Decoder, encode::Encoder};
 
 use super::error::CompressionProblem;
 
-/// Bits of a literal.
+/// Width of an LZW literal, in bits.
 const LITERAL_BITS: u8 = 8;
 
-/// Bytes inflated between two checks of the limit.
+/// Number of bytes that are decompressed between two checks of the output size limit.
 const INFLATE_CHUNK_BYTES: usize = 8 * 1024;
 
-/// Decompresses `data`. `budget` is the maximum output in bytes. It is reduced by the bytes
-/// produced, also on failure. Bytes after the end code are ignored.
+/// Decompresses `data`. `budget` is the maximum output size in bytes; the bytes produced are
+/// subtracted from it, even if decompression fails. Input after the LZW end code is ignored.
 pub(super) fn decompress(data: &[u8], budget: &mut usize) -> Result<Vec<u8>, CompressionProblem> {
     let max = *budget;
     let mut decoder = Decoder::new(BitOrder::Lsb, LITERAL_BITS);

@@ -61,12 +61,15 @@ impl From<IpAddr> for RawIp {
     }
 }
 
-/// Protocol version bytes of a node: `PMin PMax PCur DMin DMax DCur`.
+/// A node's six version bytes: the minimum, maximum and current version of the memberlist protocol,
+/// then the same three for the application's (delegate) protocol. Go calls them `PMin PMax PCur
+/// DMin DMax DCur`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Versions(pub [u8; 6]);
 
 impl Versions {
-    /// Versions of this implementation: understands protocol 1 to 5, speaks 2, delegate version 0.
+    /// The versions of this implementation. It understands protocol versions 1 to 5 and speaks
+    /// version 2. Its delegate versions are all 0.
     pub const SUPPORTED: Self = Self([1, 5, 2, 0, 0, 0]);
 
     /// Highest protocol version that the node understands. Optional features depend on it.
@@ -75,7 +78,8 @@ impl Versions {
     }
 }
 
-/// Address to which a HashiCorp requester (0.2 and later) wants its ack.
+/// Address to which the sender of a ping wants the ack sent. Only HashiCorp's memberlist 0.2 and
+/// later includes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplyAddress<Name = String> {
     /// Advertised address of the requester.
@@ -86,7 +90,7 @@ pub struct ReplyAddress<Name = String> {
     pub node: Name,
 }
 
-/// Probe (type 0).
+/// A ping (message type 0): asks a node to confirm with an ack that it is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ping<Name = String> {
     /// Sequence number chosen by the prober and returned in the ack.
@@ -98,7 +102,8 @@ pub struct Ping<Name = String> {
 }
 
 impl<Name> Ping<Name> {
-    /// Creates a ping for the node named `node`. The ack returns to the source of the message.
+    /// Creates a ping for the node named `node`. It has no reply address, so the ack goes to the
+    /// address that the ping came from.
     pub fn new(seq_no: u32, node: Name) -> Self {
         Self {
             seq_no,
@@ -134,17 +139,18 @@ pub struct Ack<Octets = Bytes> {
     pub payload: Octets,
 }
 
-/// Negative reply of a relay: its target did not answer (type 11).
+/// A nack (message type 11): a member that relayed a ping reports that the target did not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nack {
     /// Sequence number of the answered indirect ping.
     pub seq_no: u32,
 }
 
-/// Announcement of a node (type 4).
+/// An alive message (type 4): announces that a node is alive, with its address and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alive<Name = String, Octets = Bytes> {
-    /// The node's logical clock, at least 1.
+    /// The node's incarnation number, which it raises to refute a suspicion or announce a change.
+    /// At least 1.
     pub incarnation: u32,
     /// Name of the node.
     pub node: Name,
@@ -181,7 +187,7 @@ impl FailureReport {
     }
 }
 
-/// One message of a datagram, without its containers.
+/// One message of a datagram, after any compound and compression wrappers have been removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message<Name = String, Octets = Bytes> {
     /// Direct probe (type 0).
@@ -215,7 +221,7 @@ pub enum NodeState {
     Left,
 }
 
-/// One entry of a push/pull table.
+/// One row of the member table that is sent in a push/pull (state exchange).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PushNode {
     /// Name of the node.
@@ -226,15 +232,16 @@ pub struct PushNode {
     pub port: u16,
     /// Opaque metadata, at most 512 bytes.
     pub meta: Bytes,
-    /// Incarnation known to the sender.
+    /// The node's incarnation in the sender's table.
     pub incarnation: u32,
-    /// State known to the sender.
+    /// The node's state in the sender's table.
     pub state: NodeState,
     /// Protocol versions.
     pub versions: Versions,
 }
 
-/// One side of a push/pull: the sender's whole table and its application state.
+/// The message that one side sends in a push/pull (state exchange): its whole member table and its
+/// application state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PushPull {
     /// Whether the exchange is an explicit join. The responder echoes this flag.
@@ -248,9 +255,9 @@ pub struct PushPull {
 /// A complete message on a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamMessage {
-    /// Type 0: fallback probe.
+    /// Type 0: a ping over TCP, the fallback when UDP pings get no ack.
     Ping(Ping),
-    /// Type 2: answer to the probe.
+    /// Type 2: the ack for a TCP ping.
     Ack(Ack),
     /// Type 6: state exchange.
     PushPull(PushPull),
@@ -260,7 +267,7 @@ pub enum StreamMessage {
     Error(String),
 }
 
-/// Socket address of a node entry.
+/// Combines a raw IP address and a port, as found in messages, into a socket address.
 pub fn socket_addr(addr: RawIp, port: u16) -> SocketAddr {
     SocketAddr::new(addr.ip(), port)
 }

@@ -39,11 +39,11 @@ pub use message::*;
 pub use packet::{DecodedPacket, PacketBuilder, decode_packet, encode_message, read_packet};
 pub use stream::{StreamDecoder, StreamProgress, encode_stream};
 
-/// Filter for messages of other clusters.
+/// Filter that drops messages with another cluster name.
 ///
-/// The fork writes its cluster's name into alive, suspect, dead and the head of a push/pull;
-/// HashiCorp's memberlist does not know the field. Pings, acks and user messages carry no name and
-/// always pass.
+/// Go Sidecar's memberlist fork writes the cluster name into alive, suspect and dead messages, and
+/// into the header of a push/pull. HashiCorp's memberlist does not know the field. Pings, acks and
+/// user messages carry no name and always pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterFilter {
     /// Name of the local cluster. Names are compared byte for byte; an absent name counts as the

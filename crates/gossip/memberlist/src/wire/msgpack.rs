@@ -24,7 +24,8 @@ pub(super) enum Value<'a> {
     Negative(i64),
     /// String or byte string: the old specification does not distinguish them.
     Raw(&'a [u8]),
-    /// Float, array, map or extension; skipped.
+    /// A float, array, map or extension. Its content is skipped; the string names the type for
+    /// error messages.
     Other(&'static str),
 }
 
@@ -76,7 +77,8 @@ pub(super) fn read_structure<'a>(
 }
 
 fn classify_error(error: rmp_serde::decode::Error) -> MsgpackProblem {
-    // `ValueVisitor` accepts every type, so the end of the input is the only other cause.
+    // `ValueVisitor` accepts every type, so any error other than the two below means that the input
+    // ended early.
     match error {
         rmp_serde::decode::Error::DepthLimitExceeded => MsgpackProblem::TooDeep,
         rmp_serde::decode::Error::TypeMismatch(_) => MsgpackProblem::Reserved,
@@ -117,7 +119,8 @@ impl<'a> Visitor<'a> for ValueVisitor {
         Ok(Value::Raw(value.as_bytes()))
     }
 
-    /// Also called for a string that is not UTF-8.
+    /// Handles a byte string. `rmp-serde` also calls this for a text string that is not valid
+    /// UTF-8.
     fn visit_borrowed_bytes<E>(self, value: &'a [u8]) -> Result<Value<'a>, E> {
         Ok(Value::Raw(value))
     }
@@ -147,12 +150,13 @@ pub(super) enum ScanProgress {
     Needs(usize),
 }
 
-/// Finds the end of one structure without reading its values, and resumes where it stopped when
-/// more of the same input has arrived.
+/// Finds the end of one msgpack map without decoding its values. If the input is incomplete, the
+/// scan can resume where it stopped once more bytes have arrived.
 #[derive(Debug)]
 pub(super) struct MsgpackScanner {
     at: usize,
-    /// Number of remaining values for every open container.
+    /// For each map or array that the scan is inside, the number of values still to come; outermost
+    /// first.
     open: Vec<u64>,
 }
 
@@ -246,8 +250,8 @@ fn size_layout(marker: u8) -> Result<(usize, u8, SizeUnit), MsgpackProblem> {
 pub(super) struct MsgpackWriter<'a>(pub(super) &'a mut Vec<u8>);
 
 impl MsgpackWriter<'_> {
-    /// Opens a structure of `fields` fields; all structures of the protocol have fewer than
-    /// sixteen.
+    /// Writes the header of a map with `fields` entries. The one-byte form is enough, because every
+    /// structure of the protocol has fewer than sixteen fields.
     pub(super) fn write_map_header(&mut self, fields: u8) -> &mut Self {
         debug_assert!((1..16).contains(&fields), "structure with {fields} fields");
         self.0.push(0x80 | fields);
@@ -260,7 +264,8 @@ impl MsgpackWriter<'_> {
         self
     }
 
-    /// Writes nil for an empty value, as Go does for a nil slice.
+    /// Writes a field whose value is a byte string. An empty value is written as nil, as Go does
+    /// for a nil slice.
     pub(super) fn write_bytes_field(&mut self, key: &str, value: &[u8]) -> &mut Self {
         self.write_raw(key.as_bytes());
         if value.is_empty() {

@@ -21,10 +21,10 @@ use super::{
     type_id,
 };
 
-/// Bytes of a checksum and its type.
+/// Size of the checksum header: one type byte and a four-byte CRC.
 const CRC_HEADER_BYTES: usize = 5;
 
-/// Content of a datagram.
+/// The messages and errors decoded from one datagram.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DecodedPacket {
     /// The valid messages, in order.
@@ -33,10 +33,10 @@ pub struct DecodedPacket {
     pub errors: Vec<WireError>,
 }
 
-/// Decodes every message of a datagram, or of the content of its envelope.
+/// Decodes every message of a datagram whose label and encryption have been removed.
 ///
-/// An invalid part does not affect the others. Never panics, and holds no more than the datagram
-/// and [`DECOMPRESSED_PACKET_BYTES_MAX`] of inflated data.
+/// An invalid part does not affect the others. This function never panics. It keeps no more in
+/// memory than the datagram and [`DECOMPRESSED_PACKET_BYTES_MAX`] of decompressed data.
 pub fn decode_packet(datagram: &[u8], filter: &ClusterFilter) -> DecodedPacket {
     let mut messages = Vec::new();
     let errors = read_packet(datagram, filter, |message| {
@@ -66,7 +66,8 @@ pub fn read_packet(
     opener.errors
 }
 
-/// Removes the checksum. It is optional in every protocol version.
+/// Verifies and removes the datagram's checksum, if it has one. A checksum is optional in every
+/// protocol version.
 fn strip_checksum(datagram: &[u8]) -> Result<&[u8], WireError> {
     match datagram {
         [] => Err(FramingProblem::Empty.into()),
@@ -89,7 +90,8 @@ fn strip_checksum(datagram: &[u8]) -> Result<&[u8], WireError> {
 
 struct PacketReader<'a, Take> {
     filter: &'a ClusterFilter,
-    /// Remaining size that all compressed parts may inflate to, in bytes.
+    /// Remaining budget for decompressed data, in bytes. All compressed parts of the datagram share
+    /// it.
     inflate_budget: usize,
     /// Number of messages and errors so far.
     taken: usize,
@@ -101,7 +103,7 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
     /// Decodes a message or container. `depth` is the number of containers around `message`.
     fn read_message(&mut self, message: &[u8], depth: usize, compressed: bool) {
         if self.taken == MESSAGES_PER_PACKET_MAX {
-            // Report this only once: `record_error` raises `taken` above the maximum.
+            // This is reported only once, because `record_error` raises `taken` above the maximum.
             self.record_error(WireError::TooManyMessages);
         }
         if self.taken > MESSAGES_PER_PACKET_MAX {
@@ -249,8 +251,9 @@ pub(super) fn compress(message: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Packets up to this size cannot shrink when compressed: after the compression header, too few
-/// bytes remain for the nine-bit LZW codes, even if all input bytes are equal.
+/// Packets up to this size are never compressed, because they cannot shrink. Even if all their
+/// bytes were equal, the compression header and the nine-bit LZW codes would take at least as much
+/// space.
 const INCOMPRESSIBLE_BYTES_MAX: usize = 22;
 
 /// Packs encoded messages into one datagram.
@@ -272,8 +275,9 @@ impl PacketBuilder {
         Self::default()
     }
 
-    /// Adds a message. Returns `false` and changes nothing when a compound cannot contain it: it is
-    /// empty, longer than [`COMPOUND_PART_BYTES_MAX`], or there are [`COMPOUND_PARTS_MAX`] already.
+    /// Adds an encoded message. Returns `false` and changes nothing if the message is empty or
+    /// longer than [`COMPOUND_PART_BYTES_MAX`], or if the packet already has [`COMPOUND_PARTS_MAX`]
+    /// messages.
     pub fn push(&mut self, message: &[u8]) -> bool {
         self.push_with(|parts| parts.extend_from_slice(message))
     }
@@ -319,9 +323,12 @@ impl PacketBuilder {
         }
     }
 
-    /// Returns the datagram: a single message bare, several as a compound. With `compress` it is
-    /// compressed if that makes it shorter. With `crc` it has a checksum, which only peers of
-    /// protocol version 5 understand. Without messages it is empty and must not be sent.
+    /// Returns the bytes of the datagram. A single message is sent as it is, and several are
+    /// wrapped in a compound message.
+    ///
+    /// If `compress` is set, the datagram is compressed, provided that this makes it shorter. If
+    /// `crc` is set, a checksum is added, which only peers of protocol version 5 understand. If no
+    /// message was added, the result is empty and must not be sent.
     pub fn finish(&mut self, compress: bool, crc: bool) -> Vec<u8> {
         if self.is_empty() {
             return Vec::new();

@@ -65,7 +65,8 @@ enum DecodeStage {
     Ended,
 }
 
-/// Skipped entries of a push/pull table.
+/// The number of invalid entries that were skipped in a push/pull table, and the error of the first
+/// one.
 #[derive(Debug, Default)]
 struct SkippedEntries {
     count: usize,
@@ -127,9 +128,9 @@ impl StreamDecoder {
         }))
     }
 
-    /// Returns how many bytes are missing before the next decoding step of a compressed or
-    /// encrypted message. That step may decrypt or decompress it, which is slow. `None` if no such
-    /// message is being read.
+    /// Returns how many more bytes are needed before the decoder may have to decrypt or decompress
+    /// the message, which is slow. Returns `None` if it is not waiting for the rest of an encrypted
+    /// or compressed message.
     pub fn bytes_until_slow_decode(&self) -> Option<usize> {
         match self.stage {
             DecodeStage::Sealed(_) | DecodeStage::Compressed(_) => {
@@ -296,7 +297,7 @@ fn scan(
 struct UncompressedReader {
     part: MessagePart,
     scanner: MsgpackScanner,
-    /// Start of the current part.
+    /// Offset in the input at which `part` starts.
     at: usize,
     /// Length of the whole input, if known in advance.
     bytes_total: Option<usize>,
@@ -313,7 +314,8 @@ enum MessagePart {
         user_state_bytes: usize,
         table: PushPull,
     },
-    /// The final bytes: the state of a push/pull with this table, or a user message.
+    /// The trailing raw bytes. They are the application state of a push/pull if `table` is set, and
+    /// the content of a user message otherwise.
     Content {
         bytes: usize,
         table: Option<PushPull>,
@@ -405,8 +407,8 @@ impl UncompressedReader {
         }
     }
 
-    /// Parses the message's first structure. Returns the message if that is all of it; otherwise
-    /// advances to the next part.
+    /// Parses the message's first msgpack map. Returns the message if it consists only of that map.
+    /// Otherwise moves on to the next part of the message and returns `None`.
     fn read_head(
         &mut self,
         type_id: u8,

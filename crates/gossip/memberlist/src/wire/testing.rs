@@ -180,7 +180,8 @@ pub(crate) fn msgpack_string(bytes: &[u8]) -> Vec<u8> {
     [&[0xda][..], &length, bytes].concat()
 }
 
-/// Encodes a map with these fields. Their values are msgpack; an empty one omits its field.
+/// Encodes a msgpack map with these fields. Each value must already be encoded as msgpack. Fields
+/// with an empty value are left out.
 pub(crate) fn msgpack_map(fields: &[(&str, &[u8])]) -> Vec<u8> {
     let mut out = vec![0x80];
     for (key, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
@@ -213,7 +214,8 @@ pub(crate) fn node_map_with_field(key: &str, value: &[u8]) -> Vec<u8> {
     msgpack_map(&fields)
 }
 
-/// Encodes the head of a state exchange without a cluster name. The arguments are msgpack.
+/// Encodes the header of a state exchange, without a cluster name. Both arguments must already be
+/// encoded as msgpack.
 pub(crate) fn push_pull_header(nodes: &[u8], state_bytes: &[u8]) -> Vec<u8> {
     message_with_fields(6, &[("Nodes", nodes), ("UserStateLen", state_bytes)])
 }

@@ -4,7 +4,7 @@
 
 /// Maximum number of steps on a linear axis.
 const LINEAR_AXIS_STEPS_MAX: u32 = 6;
-/// Maximum value on an axis, far beyond any report.
+/// Maximum value on an axis. Real reports stay far below it.
 const VALUE_MAX: f64 = 1e15;
 
 /// An axis from its first tick to its last one.
@@ -43,8 +43,8 @@ impl Axis {
         }
     }
 
-    /// Returns the position of `value`, from 0 to 1. Values outside the axis, and NaN, are moved to
-    /// an end.
+    /// Returns the position of `value` along the axis, from 0 to 1. Values outside the axis are
+    /// clamped to the nearer end, and NaN is placed at the start.
     pub(super) fn position(&self, value: f64) -> f64 {
         let (low, high) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
         let [value, low, high] = [value.max(low).min(high), low, high].map(self.scale);

@@ -13,13 +13,15 @@ pub(super) const RECORDED_CHANGES_MAX: usize = 4_096;
 
 /// Width of the linear buckets in nanoseconds: 0.1 ms, fine enough for the delay of a network.
 const LINEAR_BUCKET_WIDTH_NS: u64 = 100_000;
-/// Number of linear buckets: up to 100 ms. Each later edge is 1 % above the previous one.
+/// Number of histogram buckets of equal width. They cover delays up to 100 ms. Beyond that, each
+/// bucket's upper edge is 1 % above the previous one.
 const LINEAR_BUCKETS: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
 const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
-/// Minimum ratio between the times of two curve points, which keeps the curve short. A new point
-/// that is closer than this to the second-to-last point replaces the last one.
+/// Minimum ratio between the times of two curve points, which keeps the curve short. If a new
+/// point's time is less than this ratio times that of the second-to-last point, the new point
+/// replaces the last one.
 const CURVE_POINT_TIME_RATIO_MIN: f64 = 1.02;
 /// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
 /// share is first reached.
@@ -33,15 +35,16 @@ static BUCKET_EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(bucket_edges_ns);
 #[derive(Debug)]
 pub struct SpreadRecorder {
     hosts_to_reach: u64,
-    /// Time and arrivals of each change, by its number.
+    /// For each change, the time at which it was made and the delays of its arrivals. Indexed by
+    /// the change's number.
     changes: Vec<(Duration, DelayHistogram)>,
     /// Arrivals of all changes together.
     all: DelayHistogram,
 }
 
 impl SpreadRecorder {
-    /// `hosts_to_reach` is the number of hosts that each change must reach: usually all but its
-    /// own.
+    /// Creates a recorder. `hosts_to_reach` is the number of hosts that each change must reach,
+    /// usually all but the host that made the change.
     pub fn new(hosts_to_reach: u32) -> Self {
         Self {
             hosts_to_reach: hosts_to_reach.into(),
@@ -76,7 +79,8 @@ impl SpreadRecorder {
         self.all.record(delay_ns);
     }
 
-    /// Returns the spread of the recorded changes; `None` if there are none.
+    /// Returns statistics on how fast the recorded changes reached the hosts; `None` if no change
+    /// was recorded.
     pub fn spread(&self) -> Option<SpreadStats> {
         let slowest_change = self.slowest_change()?;
         let pairs = self.hosts_to_reach * self.changes.len() as u64;
@@ -194,8 +198,8 @@ fn bucket_edges_ns() -> Vec<u64> {
     edges
 }
 
-/// Returns quantiles of `count` values by nearest rank, in milliseconds. `of_rank` returns the
-/// value of a rank, from 1, in nanoseconds.
+/// Returns the nearest-rank quantiles of `count` values, in milliseconds. `of_rank(n)` must return
+/// the `n`-th smallest value in nanoseconds, counting from 1.
 fn quantiles(count: u64, of_rank: impl Fn(u64) -> Option<u64>) -> Option<Quantiles> {
     let at = |thousandths: u64| of_rank((count * thousandths).div_ceil(1_000).max(1)).map(ns_to_ms);
     Some(Quantiles {

@@ -8,7 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::StreamError;
 use crate::wire::DECOMPRESSED_STREAM_BYTES_MAX;
 
-/// Memory for all streams and for their data that the application has not released yet, in KiB.
+/// Memory limit shared by all streams, in KiB. It also covers received data that the application
+/// has not dropped yet.
 const MEMORY_BUDGET_KIB: usize = 128 * 1024;
 /// Memory for decoding, in KiB: two copies of the largest message, one inflated and one parsed.
 pub(super) const DECODING_BUDGET_KIB: usize = 2 * DECOMPRESSED_STREAM_BYTES_MAX / 1024;
@@ -61,9 +62,10 @@ impl AsRef<[u8]> for ReservedBytes {
     }
 }
 
-/// Returns the same bytes, which keep their share of `reserved` until they are dropped.
+/// Wraps `bytes` so that their memory stays reserved until they are dropped. Any excess in
+/// `reserved` is released at once.
 pub(super) fn with_reservation(bytes: Bytes, mut reserved: Reservation) -> Bytes {
-    // Release the rest immediately.
+    // Release the part of the reservation that exceeds the length of `bytes`.
     drop(reserved.split_off(bytes.len()));
     Bytes::from_owner(ReservedBytes {
         bytes,

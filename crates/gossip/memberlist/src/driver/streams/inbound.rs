@@ -124,8 +124,8 @@ impl Streams {
         }
     }
 
-    /// Sends an error reply to a peer after failing to read its envelope, so that its operator
-    /// learns the cause.
+    /// Replies with an error to a peer whose request could not be decrypted or decompressed, so
+    /// that the peer's operator learns the cause. Does nothing for other errors.
     async fn send_error_reply(
         &self,
         stream: &mut TcpStream,
@@ -138,7 +138,8 @@ impl Streams {
         let reply = self.encoder(&StreamEncryption::None)(&reply, StreamSide::Accepting)?;
         self.write(stream, &reply).await?;
         stream.shutdown().await?;
-        // Unread input would turn the close into a TCP reset, and the peer might lose the reply.
+        // Read and discard the rest of the request. Closing a socket with unread input sends a TCP
+        // reset, and the peer might then lose the reply.
         let mut rest = stream.take(UNREAD_INPUT_DRAIN_BYTES_MAX);
         let mut nowhere = tokio::io::sink();
         let drained = tokio::io::copy(&mut rest, &mut nowhere);
@@ -193,7 +194,8 @@ impl Streams {
             },
         };
         let ours = self.encode_own_state(exchange).await?;
-        // Charge the reply to the budget while a slow peer reads it.
+        // Count the reply against the memory budget while it is being written, since a slow peer
+        // may keep it in memory for a long time.
         let mut reply_reservation = Reservation::new(&self.budget);
         reply_reservation.grow_to(ours.len())?;
         self.write(stream, &ours).await?;

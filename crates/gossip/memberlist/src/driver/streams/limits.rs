@@ -27,7 +27,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
-/// First byte of an [`AppConnection`]. No gossip stream begins with it either.
+/// First byte of an [`AppConnection`]. No gossip stream begins with this byte.
 pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
 /// for a first byte when too many connections are already waiting.

@@ -15,8 +15,8 @@ use crate::node::{StreamRequest, TcpOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{Envelope, StreamEncryption, StreamSide};
 
-/// Connect timeout for a fetch, after which it is better to try another member. Linux retransmits a
-/// lost SYN after 1 s.
+/// Connect timeout for fetching a peer's state. After this long, it is better to try another
+/// member. The timeout leaves time for Linux to retransmit a lost SYN, which it does after 1 s.
 const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Streams {
@@ -112,8 +112,8 @@ impl Streams {
         self.merge_remote_state(remote, join, reserved).await
     }
 
-    /// Sends a query to a node's application. The response is not merged. With `is_secret`, the
-    /// query and the response are encrypted even if other messages are not.
+    /// Sends a query to a node's application, and returns the response without merging it. With
+    /// `force_encryption`, the query and the response are encrypted even if other messages are not.
     pub(in crate::driver) async fn query(
         &self,
         to: SocketAddr,

@@ -88,8 +88,8 @@ impl MessageReader {
         }
     }
 
-    /// Feeds the decoder. After a complete message, the reservation is reduced to the memory that
-    /// it holds.
+    /// Feeds `bytes` to the decoder, and returns the message once it is complete. The reservation
+    /// is then resized to the memory that the decoded message occupies.
     fn feed(&mut self, bytes: &[u8]) -> Result<Option<StreamMessage>, StreamError> {
         self.fed += bytes.len();
         match self.decoder.feed(bytes)? {
@@ -152,8 +152,9 @@ impl Streams {
         .await?
     }
 
-    /// Feeds the next part of `bytes`, on this thread or a blocking one, and returns the remaining
-    /// bytes.
+    /// Feeds the next part of `bytes` to `reader`. Cheap decoding runs on this thread, and
+    /// expensive decoding on a blocking one. Returns the reader, the message if it is complete, and
+    /// the bytes not fed yet.
     async fn feed<'a>(
         &self,
         mut reader: MessageReader,

@@ -12,7 +12,7 @@ use crate::wire::{
     msgpack::{self, Value},
 };
 
-/// One field of a structure. The names are used in errors.
+/// One field of a received msgpack map. `structure` and `key` identify it in error messages.
 #[derive(Clone, Copy)]
 pub(super) struct Field<'a> {
     structure: &'static str,

@@ -36,8 +36,8 @@ pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
     writer.write_bytes_field("Target", ping.target.as_bytes());
 }
 
-/// Returns the number of source fields to write. These are the only fields that Go omits when
-/// empty.
+/// Returns how many fields the reply address adds to a ping. The number varies because Go omits
+/// these fields, and no others, when they are empty.
 fn reply_address_field_count<Name: AsRef<str>>(source: Option<&ReplyAddress<Name>>) -> u8 {
     source.map_or(0, |source| {
         1 + u8::from(!source.node.as_ref().is_empty()) + u8::from(source.port != 0)
@@ -78,7 +78,8 @@ pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
 ) {
     let incarnation = report.incarnation;
     let (node, from) = (report.node.as_ref(), report.from.as_ref());
-    // A node cannot refute a message at the maximum incarnation, so only its own leave may use it.
+    // A node cannot refute a message at the maximum incarnation, so that incarnation is allowed
+    // only in a node's own leave message.
     debug_assert!(
         incarnation != u32::MAX || from == node,
         "{node} accused at {incarnation}"
@@ -173,8 +174,8 @@ pub(in crate::wire) fn encode_compress(out: &mut Vec<u8>, data: &[u8]) {
         .write_bytes_field("Buf", data);
 }
 
-/// Returns the overhead of a message with `data` compressed bytes: its type and the bytes that
-/// [`encode_compress`] adds.
+/// Returns how many bytes the wrapper around `data` bytes of compressed content takes: the type
+/// byte and what [`encode_compress`] adds.
 pub(in crate::wire) fn compress_header_bytes(data: usize) -> usize {
     match data {
         0..=31 => 13,

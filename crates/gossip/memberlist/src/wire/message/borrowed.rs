@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{Ack, Alive, FailureReport, IndirectPing, Message, Ping, ReplyAddress};
 
-/// A message that owns no data.
+/// A message that borrows its names and byte strings, usually from a received datagram.
 pub type MessageRef<'a> = Message<&'a str, &'a [u8]>;
 
 impl MessageRef<'_> {
