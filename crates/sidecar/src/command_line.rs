@@ -231,8 +231,8 @@ pub fn unknown_argument_message(
     Some(format!("unknown flag {flag}; {remedy}"))
 }
 
-/// Returns the hint for an unknown command: the command with the same purpose, or the most similar
-/// name.
+/// Returns the hint for an unknown command. For words such as `start`, the hint explains how to
+/// start the agent. Otherwise it suggests the most similar command name, or `--help`.
 fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> String {
     match unknown {
         "agent" | "run" | "serve" | "server" | "start" => {

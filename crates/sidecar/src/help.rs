@@ -16,7 +16,7 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ),
     ("Add and remove hosts", "invite join expel"),
 ];
-/// Commands that are listed by name only.
+/// The space-separated commands that `--help` lists without a description.
 const NAME_ONLY_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
 const NAME_ONLY_COMMANDS_PER_LINE: usize = 6;
 const NAME_COLUMN_WIDTH: usize = 10;
@@ -31,7 +31,8 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
     // Writing to a string cannot fail.
     for (group_name, names) in COMMAND_GROUPS {
         let _ = writeln!(text, "{heading}{group_name}:{heading:#}");
-        // The minimal build and the one for macOS lack some commands.
+        // Skip the commands that this build lacks. The minimal build and the macOS build do not
+        // have all of them.
         for command in names
             .split(' ')
             .filter_map(|name| program.find_subcommand(name))

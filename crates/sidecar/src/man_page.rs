@@ -29,7 +29,8 @@ const FILE_DESCRIPTIONS: [(&str, &str); 4] = [
     ("/usr/share/doc/sidecar", "The manual and examples"),
 ];
 
-/// Returns the page. `program` is the definition of the whole command line.
+/// Returns the manual page as roff source. `program` is clap's definition of the whole command
+/// line.
 pub fn render(mut program: Command) -> String {
     program.build();
     let version = program.get_version().unwrap_or_default();

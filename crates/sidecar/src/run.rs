@@ -21,8 +21,8 @@ use crate::{
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
-    // Handle the stand-in command (run by placeholder containers) before clap, or each of these
-    // long-lived processes would keep the parser's memory.
+    // Run the stand-in command before building clap's parser. Each stand-in container runs that
+    // command for a long time, and would otherwise keep the parser's memory.
     #[cfg(all(feature = "deploy", target_os = "linux"))]
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;

@@ -46,8 +46,8 @@ pub(crate) struct RunningCaller {
     /// The container's service name.
     pub(crate) name: String,
     pub(crate) caller_keys: BTreeSet<CallerKey>,
-    /// The start time for new leases: the container cannot have acquired any of its new
-    /// `caller_keys` earlier.
+    /// The earliest time at which the container can have acquired any of its new `caller_keys`. New
+    /// leases start at this time.
     pub(crate) since: SystemTime,
 }
 
@@ -75,8 +75,9 @@ impl CallerIndex {
         self.has_host_network
     }
 
-    /// Records the running containers, keyed by full ID. If `is_complete`, all other containers
-    /// have exited. Returns whether anything changed.
+    /// Records the `running` containers, which are keyed by full ID. If `is_complete` is set, every
+    /// container that is missing from `running` is recorded as exited. Returns whether the index
+    /// changed.
     pub(crate) fn update(
         &mut self,
         running: &BTreeMap<&str, RunningCaller>,
@@ -138,8 +139,8 @@ impl CallerIndex {
         leases.any(|lease| lease.until.is_none() && lease.container == id)
     }
 
-    /// Removes the leases that ended long ago, and the oldest ones beyond the limit. Returns
-    /// whether there were any.
+    /// Removes the leases that ended long ago. If too many ended leases remain, also removes the
+    /// oldest of them. Returns whether any lease was removed.
     fn expire_leases(&mut self, now: SystemTime) -> bool {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();

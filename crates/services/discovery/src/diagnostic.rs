@@ -68,8 +68,8 @@ pub struct TroubleshootingHints {
     pub command: String,
     /// Whether the instance is a container that was started less than a minute ago.
     pub is_new: bool,
-    /// Whether the discovery source reports a restart loop for the instance. That explains any
-    /// failure of its health check.
+    /// Whether the discovery source reports that the instance is in a restart loop. A restart loop
+    /// explains any failure of the instance's health check.
     pub is_restarting: bool,
     /// Whether the discovery source reports that this host cannot reach some of the instance's
     /// ports. That explains a health check that cannot run.

@@ -312,11 +312,11 @@ fn find_forbidden_char(service: &Service) -> Option<(&str, char)> {
     })
 }
 
-/// A discovery source's report about its instances.
+/// An event in which a discovery source reports its instances.
 ///
-/// `Init`, any number of `InitApply`, `InitDone` is a complete listing: instances that it does not
-/// contain are removed once it is done, and not before. `Apply` and `Delete` are changes in
-/// between.
+/// A complete listing consists of `Init`, any number of `InitApply`, and `InitDone`. Instances that
+/// are missing from the listing are removed at `InitDone`, and not before. `Apply` and `Delete`
+/// report the changes between listings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SourceEvent {
     /// A complete listing begins.

@@ -153,10 +153,10 @@ pub struct StaticServices {
     pub warnings: Vec<String>,
 }
 
-/// Parses the text of a static file; every record has `now` as its creation time.
+/// Parses the text of a static file. Every record gets `now` as its creation time.
 ///
 /// # Errors
-/// Returns the first problem of the text; then none of its services are used.
+/// Returns the first error in the text. None of the file's services are used in that case.
 pub fn parse(
     text: &str,
     config: &StaticConfig,
@@ -269,8 +269,10 @@ fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestam
     instance
 }
 
-/// Whether a record comes from a static file, including a previous agent's. A record with a
-/// resolved DNS name is not recognised; [`Instance::container_names`] identifies its target.
+/// Whether a record comes from a static file, whether this agent or a previous one announced it.
+///
+/// Returns false for a static record whose DNS name was replaced by an address. Use
+/// [`Instance::container_names`] to match such a record to its entry in the file.
 pub fn is_static_record(record: &Service) -> bool {
     record.id == stable_id(record)
 }
@@ -321,9 +323,9 @@ pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> 
     parse(&text.map_err(fail)?, config, SystemTime::now().into())
 }
 
-/// Follows the file until `shutdown`, or until the receiver of `events_tx` is closed. Reads it
-/// again whenever `reload_rx` changes, even if the file seems unchanged; publishes its status to
-/// `sources_tx`.
+/// Watches the static file and announces its services, until `shutdown` or until the receiver of
+/// `events_tx` is closed. Whenever `reload_rx` changes, the file is read again even if it seems
+/// unchanged. The source's status is published to `sources_tx`.
 pub async fn run(
     config: StaticConfig,
     names: DnsNames,

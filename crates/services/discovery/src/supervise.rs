@@ -18,13 +18,13 @@ use net::resolver::Resolver;
 
 /// Ping timeout, after which the Docker daemon counts as absent.
 const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Ping timeout for a local Docker socket. If there is no daemon, the connection is refused within
-/// this time.
+/// Timeout for pinging a local Docker socket. It can be short, because a socket without a daemon
+/// refuses the connection within this time.
 const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long after startup the published ports that the previous agent stored stay reserved, if no
-/// Docker daemon appears.
+/// The previous agent stored the ports that containers publish. If no Docker daemon appears, those
+/// ports stay reserved for this long after startup.
 const DOCKER_STARTUP_GRACE: Duration = Duration::from_secs(300);
-/// Interval at which absent sources are looked for again.
+/// Interval between attempts to detect the discovery sources that are not available yet.
 const SOURCE_DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Detects the available sources: a Docker daemon that responds or is about to start, and a static
@@ -47,8 +47,8 @@ async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bo
             .await
             .is_ok();
     }
-    // A timeout counts as present: at boot, systemd holds the socket and only starts Docker once
-    // this agent is routing.
+    // Treat a timeout as a sign that the daemon is present. At boot, systemd holds the Docker
+    // socket, and only starts Docker once this agent is routing.
     let result = docker::ping_engine(endpoint, resolver, LOCAL_DOCKER_PING_TIMEOUT).await;
     matches!(result, Ok(_) | Err(EngineError::Timeout(_)))
 }
@@ -146,8 +146,8 @@ impl Supervisor {
         host_tx.send_if_modified(|host| !std::mem::take(&mut host.published).is_empty());
     }
 
-    /// Describes why Docker was not auto-detected. A missing socket is no problem on a host with a
-    /// static file.
+    /// Returns a problem that explains why Docker was not auto-detected. Returns `None` if the
+    /// Docker socket is merely missing and the host has a static file.
     fn docker_absent_problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
         let mut problem = error.to_problem(&self.settings.docker);
         if !matches!(error, EngineError::Connect(error) if error.kind() == ErrorKind::NotFound) {

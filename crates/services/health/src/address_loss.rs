@@ -22,8 +22,8 @@ impl OwnAddressState {
         }
     }
 
-    /// Processes a check result. Returns whether it is a failure to ignore because the address is
-    /// missing.
+    /// Updates the state after a check. Returns true if the check failed while this host's
+    /// advertised address is briefly missing from its interfaces. Such a failure must be ignored.
     pub(super) fn should_ignore_failure(
         &mut self,
         has_failed: bool,

@@ -39,7 +39,7 @@ const HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
 pub(super) struct CheckPlan {
     /// The kind of check, as users name it.
     pub(super) kind: CheckKind,
-    /// The check itself.
+    /// The check to run, with its evaluated arguments.
     pub(super) check: Check,
     /// Interval, timeout and thresholds.
     pub(super) policy: CheckPolicy,
@@ -94,7 +94,7 @@ impl CheckPlan {
         self.cause.as_ref().or(possible_cause)
     }
 
-    /// Returns the container's crash, if the plan stands for a crashed container.
+    /// Returns the details of the crash if this plan belongs to a crashed container.
     pub(super) fn crash(&self) -> Option<&Crash> {
         match &self.check {
             Check::Crashed(crash) => Some(crash),
@@ -205,12 +205,12 @@ pub(super) enum Check {
     },
     /// Healthy while Docker reports the container as healthy.
     Docker {
-        /// The reported health.
+        /// The container's health, as Docker reports it.
         health: EngineHealth,
     },
     /// Healthy while Kubernetes reports the pod as ready.
     Kubernetes {
-        /// The reported readiness.
+        /// The pod's readiness, as Kubernetes reports it.
         readiness: EngineHealth,
     },
     /// Never healthy: the container has crashed.
@@ -288,7 +288,7 @@ impl Check {
         )
     }
 
-    /// Whether another run would always have the same result.
+    /// Whether running the check again would always give the same result.
     pub(super) fn has_constant_result(&self) -> bool {
         matches!(
             self,
@@ -352,8 +352,9 @@ impl CheckDefaults {
     }
 }
 
-/// Returns the diagnostics for an instance's check on a host with these addresses. Use only their
-/// suggested edits: their texts quote placeholder values instead of the agent's real defaults.
+/// Returns the diagnostics for an instance's check on a host with these addresses. Callers must use
+/// only the suggested edits of the diagnostics. The texts are not fit to show, because they quote
+/// placeholder values instead of the agent's real defaults.
 pub fn check_diagnostics(
     instance: &Instance,
     advertise_ip: IpAddr,
@@ -450,7 +451,8 @@ impl CheckPlan {
         if !self.check.has_constant_result() {
             return;
         }
-        // This check yields only one result, so no threshold above 1 could be reached.
+        // This kind of check runs only once, so a rise or fall threshold above 1 could never be
+        // reached.
         (self.policy.rise, self.policy.fall) = (1, 1);
         let settings = [
             policy::INTERVAL_SETTING,
@@ -507,7 +509,8 @@ impl CheckPlan {
             self.set_check_for_reachable_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_notice(), &instance.check);
-        // Few servers respond on the default check's URL path, so suggest a TCP check instead.
+        // Few servers respond on the URL path of the default HTTP check. If that check is used
+        // unmodified for a ServicePort, the notice therefore suggests a TCP check.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed
             && self.kind == CheckKind::HttpGet
@@ -521,8 +524,8 @@ impl CheckPlan {
     }
 
     /// Sets a TCP check for an instance whose unreachable ports were dropped from its record.
-    /// Otherwise the instance would be mistaken for a worker without ports, and count as healthy.
-    /// The check is left unchanged if the instance still serves over UDP.
+    /// Without that check, the instance would be mistaken for a worker without ports, and count as
+    /// healthy. If the instance still serves over UDP, its check is left unchanged.
     fn set_check_for_reachable_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
             _ if instance.service.port_list().is_empty() => Check::for_unreachable_ports(),
@@ -551,8 +554,8 @@ impl CheckPlan {
             _ => self.check_from_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
-            // The check's arguments refer to a port that was dropped as unreachable. Report that,
-            // since advice about the arguments would mislead.
+            // The check's arguments refer to a port that was dropped as unreachable. Report the
+            // unreachable port, since advice about the arguments would mislead.
             self.check = Check::for_unreachable_ports();
             return;
         }

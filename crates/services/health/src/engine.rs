@@ -43,7 +43,8 @@ use net::bind_address;
 use problem::{Problem, Reporter};
 use sys::{log::repeated_failure::RepeatedFailure, task::sleep_until_some};
 
-/// Capacity of the queue of outcomes; tasks wait while it is full.
+/// Capacity of the queue through which check tasks send their outcomes to the health checker. The
+/// tasks wait while the queue is full.
 const OUTCOME_QUEUE_CAPACITY: usize = 256;
 
 /// The health checker's state for one instance.
@@ -54,7 +55,7 @@ struct MonitoredInstance {
     /// Whether the container has no service name and no Sidecar labels
     /// ([`Instance::is_unlabelled`]).
     is_unlabelled: bool,
-    /// The names that identify a container that replaces this instance
+    /// The names that stay the same when this instance is replaced, and so identify its replacement
     /// ([`Instance::container_names`]).
     container_names: Vec<String>,
     /// Whether the instance's addresses were resolved from DNS names in the static file.
@@ -65,15 +66,16 @@ struct MonitoredInstance {
     reporter: Reporter,
     /// End of the [`monitor::START_PERIOD`] of a container that has not been alive yet.
     starting_until: Option<Instant>,
-    /// Reports a failing check until `starting_until`. Its problems are not logged, since failures
-    /// are expected at startup.
+    /// Reports the failures of the check until `starting_until`. This reporter does not log, since
+    /// failures are expected at startup.
     start_reporter: Reporter,
     /// The named ports (those that stand-ins forward to) that refuse connections; `None` before
     /// their first test.
     refusing_ports: Option<Vec<u16>>,
     /// Why the instance's container refuses connections, if known.
     fault: Option<ListenFault>,
-    /// The task that diagnoses `fault`. It runs until a check has connected.
+    /// The task that examines the container's listening sockets to determine `fault`. It is aborted
+    /// once a health check has connected to the container.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckResultReport>,
@@ -118,8 +120,8 @@ struct HealthChecker<P> {
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
 
-/// Runs until `shutdown`, or until the receiver of updates is closed. When it returns, no check
-/// runs.
+/// Runs the health checker until `shutdown`, or until the receiver of `updates_tx` is closed. All
+/// checks have stopped by the time this function returns.
 pub(super) async fn run(
     config: HealthConfig,
     probe: impl Probe,
@@ -322,8 +324,8 @@ impl<P: Probe> HealthChecker<P> {
                     .insert(outcome.id.clone(), monitored.status());
             });
         }
-        // The agent's own lack of descriptors says nothing about the instance, so the result does
-        // not count.
+        // If the agent itself ran out of file descriptors, the failure says nothing about the
+        // instance, so the result is ignored.
         if let Err(reason) = &outcome.result
             && reason.is_fd_shortage()
         {
@@ -367,8 +369,9 @@ impl<P: Probe> HealthChecker<P> {
         let evidence = build_check_result_report(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
-        // Tell the catalog writer about damping even if the status is unchanged: a damped instance
-        // serves if its service has no other.
+        // The catalog writer must learn of a change in flap damping even if the status is
+        // unchanged, because a damped instance still gets traffic if its service has no other
+        // instance.
         let has_changed = has_status_changed || is_damped != was_damped;
         let is_alive = monitored.state.status == Status::Alive;
         let has_start_ended = monitored
@@ -511,9 +514,9 @@ impl MonitoredInstance {
                 ended: crash.ended,
             };
         }
-        // Report an unlabelled container as `Unknown` if it fails or only has a TCP check, since
-        // the user never asked for it to be checked. A failure must not raise an alert, and a
-        // merely open port must not create a healthy service named after the image.
+        // The user never asked for an unlabelled container to be checked, so report it as `Unknown`
+        // in two cases. If its check fails, that must not raise an alert. If it only has a TCP
+        // check, an open port must not create a healthy service named after the image.
         let tells_nothing = self.is_unlabelled
             && (self.state.status == Status::Unhealthy || self.plan.kind == CheckKind::Tcp);
         let status = match self.state.status {

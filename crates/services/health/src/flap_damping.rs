@@ -12,15 +12,16 @@ use tokio::time::Instant;
 
 use super::policy::CheckPolicy;
 
-/// Half-life of the penalty. An instance that keeps failing once per half-life stays just at the
-/// damping threshold.
+/// Time in which the flap penalty decays to half its value. An instance that turns unhealthy once
+/// in each such period stays just at the threshold for damping.
 const PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
 /// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
 /// apart, is enough.
 const PENALTY_SUPPRESS_THRESHOLD: f64 = 2.0;
 /// Damping ends once the penalty has decayed to this number of points.
 const PENALTY_REUSE_THRESHOLD: f64 = 1.0;
-/// Maximum number of penalty points, so that damping lasts three half-lives at most.
+/// Upper limit on an instance's flap penalty. It ensures that damping lasts at most three times
+/// [`PENALTY_HALF_LIFE`].
 const PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
 pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy adds a point, and points halve \
@@ -34,7 +35,7 @@ pub(super) struct CheckState {
     pub(super) status: Status,
     /// Whether the last check passed; `None` before the first result.
     last: Option<bool>,
-    /// Number of equal results in a row, the last one included.
+    /// Number of consecutive checks, including the latest, that had the same result as the latest.
     pub(super) in_a_row: u64,
     /// Whether the instance is healthy by its check results alone, ignoring flap damping; `None`
     /// until the rise or fall threshold is first reached.
@@ -64,8 +65,8 @@ impl CheckState {
         self.status != Status::Unknown
     }
 
-    /// Resets the count of consecutive results when the check changes. The status stays until the
-    /// new results decide it.
+    /// Resets the count of consecutive results. Call this when the check changes. The instance
+    /// keeps its status until the new check's results reach a threshold.
     pub(super) fn reset_streak(&mut self) {
         (self.last, self.in_a_row) = (None, 0);
     }
@@ -76,7 +77,7 @@ impl CheckState {
         self.penalty = 0.0;
     }
 
-    /// Adds a result. Returns whether it changed the status.
+    /// Records the result of one check. Returns whether the instance's status changed.
     pub(super) fn record_result(
         &mut self,
         healthy: bool,

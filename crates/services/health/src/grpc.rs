@@ -43,15 +43,15 @@ pub(super) enum GrpcError {
     /// The server returned a gRPC error status.
     #[error("gRPC status {name}: {message:?}")]
     Status {
-        /// Number and name of the status.
+        /// The gRPC status code, as its number and name.
         name: String,
-        /// Message of the status.
+        /// The error message that the server sent with the gRPC status.
         message: String,
     },
     /// The server responded with a status other than `SERVING`.
     #[error("its status is {status}, not SERVING")]
     NotServing {
-        /// Name of the status in the protocol.
+        /// The serving status that the server reported, as named in the gRPC health protocol.
         status: &'static str,
     },
 }

@@ -45,8 +45,9 @@ impl InventoryChange {
 /// The instances of all sources.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
-    /// Instances by ID, then by source. IDs from different sources differ by construction. If two
-    /// do collide, the first source's instance is used, and the other takes over when it goes away.
+    /// The instances by ID, and then by discovery source. Different sources normally never produce
+    /// the same ID. If two do, the first source's instance is used. When that instance goes away,
+    /// the second source's instance takes its place.
     by_id: BTreeMap<String, BTreeMap<SourceName, Instance>>,
     listings: HashMap<SourceName, SourceListing>,
 }

@@ -66,11 +66,12 @@ pub enum LocalUpdate {
         /// Whether the instance could serve despite its status, because it is only stopping, paused
         /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
-        /// The names that identify a container that replaces this instance
-        /// ([`discovery::Instance::container_names`]).
+        /// The names that stay the same when this instance is replaced, and so identify its
+        /// replacement ([`discovery::Instance::container_names`]).
         container_names: Vec<String>,
     },
-    /// An instance's container has crashed. The instance is only shown if its service has no other.
+    /// An instance's container has crashed. The instance is only shown if its service has no other
+    /// instance.
     Crashed {
         /// The instance's record, with the status `Unhealthy`.
         service: Service,

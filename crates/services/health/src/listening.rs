@@ -21,8 +21,8 @@ use discovery::Instance;
 use net::{container_sockets::ContainerProcess, half_open};
 use sys::backoff::Backoff;
 
-/// Initial and maximum backoff between examinations. Each one makes the kernel scan all its
-/// connections.
+/// Initial and maximum delay between reads of a container's listening sockets. Reads are spaced out
+/// because each one makes the kernel scan all its connections.
 const SOCKET_SCAN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const SOCKET_SCAN_BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
@@ -86,9 +86,10 @@ impl ExaminedContainer {
         (!ports.is_empty()).then_some(Self { id, ip, ports })
     }
 
-    /// Finds the listening fault of a project's container, from the `listeners` that discovery has
-    /// observed. A declared port may legitimately be unused, so the only fault is that the
-    /// container listens on nothing but loopback addresses.
+    /// Returns why a project's container refuses connections, judging by the `listeners` that
+    /// discovery has observed. The only cause reported is that the container listens on nothing but
+    /// loopback addresses. A declared port without a listener is not reported, because it may be
+    /// unused on purpose.
     pub(super) fn find_loopback_only_fault(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
         if listeners
             .iter()

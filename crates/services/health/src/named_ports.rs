@@ -66,7 +66,8 @@ impl NamedPortTests {
             let Err(failure) = Box::pin(probe.run(&check, limit)).await else {
                 continue;
             };
-            // Other failures leave the port's state unchanged: a busy server times out too.
+            // Only a refusal shows that the port is closed. Other failures leave the port's state
+            // unchanged, because a timeout can also come from a busy server.
             let has_refused = self
                 .refusing
                 .iter()

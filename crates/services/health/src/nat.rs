@@ -35,10 +35,12 @@ use tracing::info;
 
 use crate::check::{self, Check, CheckDefaults, CheckPlan};
 
-/// Connect timeout for a port that has never responded. It is short because the instance's first
-/// health check waits for the test, and the NAT router is only milliseconds away.
+/// Connect timeout when testing a port that has never responded. The timeout is short because the
+/// instance's first health check waits for this test. It is still long enough, since the NAT router
+/// is only milliseconds away.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Timeout of later tests, long enough for Linux to retransmit a lost SYN after 1 s.
+/// Connect timeout when testing a port that has responded before. It is long enough for Linux to
+/// retransmit a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Backoff between the tests of a port. The first delays are short, since a newly started server
 /// will probably listen soon.
@@ -50,7 +52,7 @@ type PortKey = (Protocol, u16);
 /// How this host reaches one of its own ports. All variants but `Local` use the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NatPath {
-    /// The first test is running.
+    /// The port's first connection test has not finished yet.
     Untested,
     /// No process on this host is known to listen on the port.
     Unlistened,
@@ -72,7 +74,8 @@ enum ConnectOutcome {
 }
 
 impl NatPath {
-    /// Returns the state after a test. `listener` is the local address on which a process listens.
+    /// Returns the path to a port, updated with the result of a connection test. `listener` is the
+    /// local address on which a process listens on the port, if any.
     fn after_test(
         self,
         protocol: Protocol,
@@ -169,7 +172,7 @@ impl NatPorts {
         }
     }
 
-    /// Waits until the route to a port changes, and publishes the change for routing. Cancel safe.
+    /// Waits until the path to any port changes, and publishes the change for routing. Cancel safe.
     pub(super) async fn changed(&mut self) {
         // This cannot fail: `self` holds the sender, so the channel stays open.
         let _ = self.paths_rx.changed().await;
@@ -203,7 +206,7 @@ impl NatPorts {
         plan
     }
 
-    /// Returns the URL at which this host reaches the listener of an instance.
+    /// Returns the URL at which this host reaches an instance's webhook.
     pub(super) fn local_listener_url(&self, instance: &Instance) -> Option<String> {
         let port = self.listener_port(instance);
         let local =

@@ -12,7 +12,8 @@ pub(super) const TIMEOUT_SETTING: (&str, &str) = ("HealthCheckTimeout", "health 
 pub(super) const RISE_SETTING: (&str, &str) = ("HealthCheckRise", "number of successes");
 pub(super) const FALL_SETTING: (&str, &str) = ("HealthCheckFall", "number of failures");
 
-/// Allowed intervals. Shorter ones only cause load, longer ones detect failures too late.
+/// The allowed intervals between health checks. A shorter interval would only add load, and a
+/// longer one would detect failures too late.
 const INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(3600);
 /// Allowed timeouts of a check.

@@ -63,13 +63,13 @@ pub(super) enum ProbeFailure {
     NoListener {
         /// The published port.
         address: Address,
-        /// The endpoint of the container.
+        /// The container's own address and port, on which no process listens.
         endpoint: SocketAddr,
     },
     /// The server does not report `SERVING`.
     #[error("{target}: {cause}")]
     Grpc {
-        /// Server and service of the call.
+        /// The server and the gRPC service that were checked.
         target: String,
         /// The reported status, or the reason why there is none.
         #[source]
@@ -87,7 +87,7 @@ pub(super) enum ProbeFailure {
     /// The pod is not ready.
     #[error("Kubernetes reports that the pod is not ready")]
     Kubernetes {
-        /// Reason that Kubernetes reports.
+        /// The reason that Kubernetes gives for the pod not being ready.
         output: String,
     },
     /// The container has crashed.
@@ -159,7 +159,8 @@ impl ProbeFailure {
     }
 }
 
-/// Runs checks. Dropping the future ends everything that the check has started.
+/// Runs health checks. Dropping the future returned by `run` closes the check's connections and
+/// kills its processes.
 pub(super) trait Probe: Clone + Send + Sync + 'static {
     /// Runs `check` once, for at most `limit`.
     fn run(
@@ -169,14 +170,15 @@ pub(super) trait Probe: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<ProbeSuccess, ProbeFailure>> + Send;
 }
 
-/// Runs checks over the network and as processes; one clone for each instance.
+/// Runs health checks, either over the network or by starting a command. Each instance has its own
+/// clone.
 #[derive(Debug, Clone)]
 pub(super) struct Prober {
     http: HttpClient,
     dialer: Dialer,
     orphans: ProcessReaper,
-    /// Whether the container's IP address is known to lead to a different container on this host,
-    /// as with a remote or rootless daemon; see [`check_tcp::check_listener`].
+    /// Whether connecting to the container's IP address is known to reach an unrelated container.
+    /// This happens with a remote or rootless Docker daemon; see [`tcp::check_listener`].
     is_other_container_ip: bool,
 }
 
@@ -254,7 +256,8 @@ impl Probe for Prober {
 }
 
 impl Prober {
-    /// Tests `address`, and the endpoints of the container behind it.
+    /// Runs a TCP check: connects to `address`, and to the `endpoints` in the container that Docker
+    /// forwards `address` to.
     async fn check_tcp(
         &mut self,
         address: &Address,

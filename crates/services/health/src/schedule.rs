@@ -17,14 +17,15 @@ use tokio::time::Instant;
 /// extra requests.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Schedule of one instance. Its first check is due at once.
+/// Decides when one instance's health checks run. The first check is due at once.
 #[derive(Debug)]
 pub(super) struct Schedule {
     interval: Duration,
     /// The delay before the first regular check. It differs between instances, so that those
     /// discovered together are not always checked together.
     first_wait: Option<Duration>,
-    /// The retry backoff while the instance is new.
+    /// The backoff between failed checks of a new instance; `None` once checks run at the regular
+    /// interval.
     retry: Option<Backoff>,
 }
 

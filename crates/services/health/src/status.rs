@@ -146,7 +146,7 @@ impl CheckStatuses {
         check.last = Some(evidence);
     }
 
-    /// Records the status that follows from the results.
+    /// Sets an instance's health status and its flap damping. Does nothing if the instance is gone.
     pub(crate) fn set_status(
         &mut self,
         id: &str,

@@ -36,12 +36,14 @@ pub(super) enum ListenerState {
     Unreached(String),
 }
 
-/// Checks whether a container listens on any of `endpoints`. `published` is its published port,
-/// known to accept connections, and is used to confirm a refusal. If it is `None`, the refusal
-/// alone is enough.
+/// Checks whether a container listens on any of `endpoints`.
 ///
-/// `is_foreign` caches between checks that the endpoints belong to another container. This spares
-/// the server behind the published port an empty connection on every check.
+/// `published` is the container's published port, which is known to accept connections. If the
+/// endpoints refuse connections, a connection to `published` confirms the refusal. If `published`
+/// is `None`, no confirmation is needed.
+///
+/// `is_foreign` remembers between checks that the endpoints belong to another container. Without
+/// it, the server behind the published port would get an empty connection on every check.
 ///
 /// # Errors
 /// Fails if this host is out of file descriptors. The container's state is then unknown.

@@ -55,9 +55,9 @@ impl HttpTrial {
 
     /// Decides from the trial request's result whether to keep the HTTP check.
     ///
-    /// A service only falls back to TCP on proof that it does not speak HTTP, since a TCP check
-    /// would send clients to a broken HTTP server. An unlabelled container has no clients, and only
-    /// keeps the HTTP check if the request passes.
+    /// A service only falls back to a TCP check on proof that it does not speak HTTP. Otherwise a
+    /// broken HTTP server would pass the TCP check and get clients. An unlabelled container has no
+    /// clients, so it keeps the HTTP check only if the request passes.
     fn verdict(&self, result: &ProbeResult) -> TrialVerdict {
         match result {
             Ok(_) => TrialVerdict::Request,

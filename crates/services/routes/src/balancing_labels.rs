@@ -56,9 +56,11 @@ impl Balancing {
         })
     }
 
-    /// Whether the service may have a primary instance and backups. This is also true if neither
-    /// `Sticky` nor `OnUnhealthy` is set, because a `SidecarBackup` label is then the only reason
-    /// for these settings to exist.
+    /// Whether the service may have a primary instance and backups.
+    ///
+    /// This is true if neither `Sticky` nor `OnUnhealthy` is set. A `Balancing` value only exists
+    /// for a service with one of three labels, so the service must then have the third,
+    /// `SidecarBackup`.
     pub fn may_have_backups(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }

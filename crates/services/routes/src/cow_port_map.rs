@@ -90,8 +90,9 @@ impl<T> PortMap<T> {
 }
 
 impl<T: Eq> PortMap<T> {
-    /// Differences from an older version: the new value, or `None` for a removed port. Parts that
-    /// both share are not compared in depth.
+    /// Returns the ports whose value differs from that in `older`, each with its new value, or
+    /// `None` if the port was removed. Pages and values that the two maps share are skipped without
+    /// comparing their contents.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<(u16, Option<&'a Arc<T>>)> {
         let mut changes = Vec::new();
         let pages = merge_join_by(older.pages.iter(), self.pages.iter(), |a, b| a.0.cmp(b.0));

@@ -7,7 +7,7 @@ use sys::text::format_list_up_to;
 
 use super::{NamedServices, RouteExclusion, instance_token};
 
-/// Maximum number of hosts that a problem names.
+/// Maximum number of host names listed in one problem message.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The component name of problems that put data at risk. An alerting rule selects failures by this
 /// name.
@@ -84,8 +84,8 @@ pub fn departed_home_remedy(service: &str) -> String {
 }
 
 /// Reports that the user forced a copy of a stateful service to serve on the host `copy`, while
-/// `home`, the host with its data, is away. Until `home` returns, this cannot be told apart from
-/// restoring a backup.
+/// `home`, the host with the service's data, is away. This is only a warning: until `home` returns,
+/// it cannot be told apart from the deliberate restore of a backup.
 fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
     Problem::warning(DATA_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)

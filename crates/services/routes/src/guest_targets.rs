@@ -14,8 +14,9 @@ use super::{
     offered_ports::ServiceInstances,
 };
 
-/// Returns the service ports that any guest (non-member client machine) of `host` may use, by
-/// tunnel tag. `hostname` is the name of `host`.
+/// Returns the service ports that at least one guest of this host may use, by tunnel tag. A guest
+/// is a client machine that is not a cluster member. `host` and `hostname` are this host's state
+/// and name.
 pub(super) fn guest_targets(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,
@@ -35,8 +36,8 @@ pub(super) fn guest_targets(
             continue;
         }
         let is_here = instance.hostname == hostname;
-        // Unless a remote instance is alive or draining, its published port may belong to another
-        // service by now.
+        // Skip a remote instance that is neither alive nor draining, because its published port may
+        // belong to another service by now.
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
             // An unhealthy instance that serves as a fallback is still safe to use through a

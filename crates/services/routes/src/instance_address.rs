@@ -1,4 +1,4 @@
-//! Addresses of the ports of instances, and the hosts for which they are valid.
+//! Determines the address of an instance's port, and whether other hosts can use that address.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -31,8 +31,8 @@ pub(super) fn target_from_record(
     })
 }
 
-/// Returns the announced address of the port that this host reaches at `way`. The inverse of
-/// [`LocalHost::local_address_for`].
+/// Returns the announced address of the port that this host reaches at `local_address`. The inverse
+/// of [`LocalHost::local_address_for`].
 pub fn announced_address(
     service: &Service,
     protocol: Protocol,

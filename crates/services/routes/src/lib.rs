@@ -102,12 +102,12 @@ pub struct Routes {
     /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
     /// connections. Stored outside the routes, since connections outlive routes.
     pub retained_instances: Arc<BTreeSet<u64>>,
-    /// Former addresses of the instances in `retained_instances`, with their tokens. Connections to
-    /// these addresses must be closed.
+    /// The addresses that the instances in `retained_instances` no longer have, each paired with
+    /// the instance's token. Connections to these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
-    /// A [`Route::home_token`] for each recorded home (the host that holds a stateful service's
-    /// data). Connections to a home stay open as long as its token is in this set, even if the
-    /// instance is unhealthy.
+    /// One [`Route::home_token`] for the recorded home of each stateful service. A home is the host
+    /// that holds the service's data. Connections to an instance on a home stay open while the
+    /// home's token is in this set, even if the instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
     /// ServicePorts that have no route: those in tcp mode without an endpoint, and those whose
     /// claims are all waiting. Their clients must be refused explicitly, since a process on this
@@ -120,8 +120,8 @@ pub struct Routes {
     /// Sorted. An instance that is not alive is only listed if its port or proxy mode conflicts
     /// with other instances.
     pub excluded: Vec<RouteExclusion>,
-    /// Address of this host in the cluster, if known. Instances receive it as the client address of
-    /// local clients.
+    /// This host's address in the cluster, if known. When a client on this host connects through
+    /// the proxy, instances are given this address as the client's address.
     pub host: Option<IpAddr>,
     /// The tunnel keys, and the ports to which incoming tunnels may connect.
     pub tunnels: Arc<Tunnels>,
@@ -147,14 +147,14 @@ pub struct Route {
     /// Alive instances that only get requests when no endpoint responds. An instance is in the
     /// reserve if the endpoints are nearer, or if this host cannot connect to its host.
     pub reserve: Vec<Endpoint>,
-    /// Instances on [silent hosts](catalog::SilentHost) whose clients wait for the host to return.
-    /// If the route has no other instances, these are also its endpoints. Otherwise only clients
-    /// with a sticky session on them wait.
+    /// Instances on [silent hosts](catalog::SilentHost), whose clients wait for the host to return.
+    /// If the route has no other instances, these are also its endpoints, so all clients wait.
+    /// Otherwise a client only waits if it has a sticky session on one of these instances.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
     pub placement: PortPlacement,
-    /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in
-    /// proxy serves such routes.
+    /// Whether any instance, healthy or not, has a private port or needs a tunnel. Only the
+    /// built-in proxy serves such routes.
     pub is_private: bool,
     /// The load-balancing settings; `None` unless an instance has the label `Sticky`,
     /// `SidecarBackup` or `OnUnhealthy`.
@@ -240,8 +240,9 @@ impl Endpoint {
         instance_token(&self.hostname, &self.id)
     }
 
-    /// The key for connection pools and counters. Instances at the same address of the same
-    /// container share it.
+    /// Returns where the proxy connects for this endpoint. The result is the key for connection
+    /// pools and counters, so instances at the same address of the same container share their pool
+    /// and counters.
     pub fn destination(&self) -> Destination {
         Destination {
             address: self.address,

@@ -32,7 +32,8 @@ const OVERLOAD_FACTOR_MAX: f64 = 2.0;
 /// Lower bound on an instance's remaining capacity, as a fraction of its load limit. A full
 /// instance must still be able to take requests while the other instances are ramping up.
 const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
-/// A locality tier whose instances would get at most this fraction of the requests gets none.
+/// If a locality tier's share of the requests would be this fraction or less, the tier gets no
+/// requests at all.
 const TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RAMP_UP_TIME: Duration = Duration::from_secs(10);
@@ -59,7 +60,7 @@ const EMPTY_TIER: usize = 1;
 /// The cluster's hosts, grouped into locality tiers.
 #[derive(Debug)]
 pub(super) struct LocalityMap {
-    /// The version of the membership from which this was built.
+    /// The version of the cluster's membership from which this map was built.
     pub(super) topology: u64,
     hostname: Arc<str>,
     tiers_by_host: BTreeMap<Arc<str>, LocalityTiers>,
@@ -115,7 +116,8 @@ impl LocalityMap {
         let tiers = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => tiers,
-            // Ignore the host tier. A host with an unknown zone does not form a zone of its own.
+            // The zone policy does not prefer the same host, so empty every tier that consists of
+            // the host alone. This includes the zone tier of a host whose zone is unknown.
             LocalityPolicy::Zone => {
                 tiers.map(|tier| if tier == tiers[0] { EMPTY_TIER } else { tier })
             }
@@ -185,7 +187,8 @@ impl LocalityPreference {
     }
 }
 
-/// An endpoint as seen from this host. Load is measured in units of one host's requests.
+/// The load and capacity of one endpoint, as this host estimates them. A load of 1 is all the
+/// requests that one host sends.
 struct EndpointLoad {
     endpoint: Endpoint,
     tiers: LocalityTiers,
@@ -307,8 +310,8 @@ impl TrafficSplit {
             let weight = if candidate.share == 0.0 {
                 0
             } else if most <= least * 1.001 {
-                // The shares are proportional to the configured weights, so keep the configured
-                // weight.
+                // All endpoints get traffic in proportion to their configured weights, so no
+                // computed weight is needed.
                 endpoint.weight
             } else {
                 (candidate.share / unit + rounding_offset(&locality_map.hostname, &endpoint)) as u8

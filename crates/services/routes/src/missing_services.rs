@@ -37,10 +37,12 @@ fn not_running_anywhere_problem(name: &str) -> Problem {
 }
 
 /// Reports a stateful service whose home (the host with its data) has left the cluster or was
-/// forgotten. Unlike a dead host's records, such a host's records soon disappear.
+/// forgotten. This needs its own problem because such a host's records soon disappear, whereas
+/// those of a dead host remain.
 fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
-    // A host without a gossip key is itself outside the cluster, so the home may be fine. Do not
-    // advise restoring the data, as that would create a second copy.
+    // A host without a gossip key is itself outside the cluster, so it cannot tell whether the
+    // service's home has left. Report nothing: the problem advises restoring the data, which could
+    // create a second copy.
     if host.tunnel_keys.is_empty() {
         return None;
     }

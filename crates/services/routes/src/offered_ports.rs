@@ -152,9 +152,9 @@ impl ServiceInstances {
         route
     }
 
-    /// Removes the instances of silent hosts (just declared dead, but may still return) from a
-    /// route that has other endpoints. Lists those whose clients wait for the host in
-    /// [`Route::silent`].
+    /// Removes the instances of silent hosts from a route, provided that the route has other
+    /// endpoints. A silent host was just declared dead, but may still return. The instances whose
+    /// clients should wait for that return are listed in [`Route::silent`].
     fn remove_instances_on_silent_hosts(&self, route: &mut Route) {
         let mut hosts = BTreeSet::new();
         for offer in self.offers.iter().filter(|offer| offer.silence.is_some()) {
@@ -178,8 +178,9 @@ impl ServiceInstances {
         }
     }
 
-    /// Whether another instance takes over the clients of `offer`, because its host is confirmed to
-    /// be unreachable. Always false for a service with sticky sessions.
+    /// Whether the host of the instance `offer` is confirmed to be unreachable, and another
+    /// instance can take over that instance's clients. Always false for a service with sticky
+    /// sessions.
     fn is_replaced_after_host_loss(&self, offer: &InstancePorts) -> bool {
         let replaces = |other: &InstancePorts| {
             other.silence.is_none()
@@ -328,9 +329,11 @@ impl InstancePorts {
         Some(offered.destination)
     }
 
-    /// Collects all claims that can receive traffic. An instance is reported as excluded from a
-    /// ServicePort only when it is alive and none of its ports can serve it. `destination` returns
-    /// where this host connects to reach a port.
+    /// Collects the ports of a service record that can receive traffic. `destination` returns where
+    /// this host connects to reach a port.
+    ///
+    /// The instance is reported as excluded from a ServicePort only if it is alive and none of its
+    /// ports can serve that ServicePort.
     pub(super) fn from_record(
         service: &Arc<Service>,
         destination: impl Fn(&Port, TunnelTarget) -> Result<Destination, ExclusionReason>,

@@ -59,8 +59,9 @@ pub enum PortPlacement {
         /// it or the proxy process is too old to support it.
         fallback: InterceptionMode,
     },
-    /// HAProxy or Envoy serves the port. The built-in proxy receives this value in place of
-    /// `AnyProxy`, and only uses the route for its open connections.
+    /// HAProxy or Envoy serves the port. In the routes sent to the built-in proxy, this value
+    /// replaces `AnyProxy`. The built-in proxy then uses the route only for the connections that it
+    /// already has open.
     External,
 }
 
@@ -73,7 +74,7 @@ impl Default for PortPlacement {
 }
 
 impl PortPlacement {
-    /// Returns a placement in which the built-in proxy serves the port, with `intake` as both its
+    /// Returns a placement in which the built-in proxy serves the port, with `mode` as both its
     /// preferred and its fallback interception mode.
     pub fn builtin(mode: InterceptionMode) -> Self {
         Self::Builtin {
@@ -100,7 +101,8 @@ impl PortPlacement {
         }
     }
 
-    /// The built-in proxy's interception mode without steering; `None` if it opens no socket.
+    /// Returns the interception mode that the built-in proxy uses if BPF steering is unavailable;
+    /// `None` if that proxy opens no socket for the port.
     pub fn fallback_interception(self) -> Option<InterceptionMode> {
         match self {
             Self::AnyProxy { .. } => Some(InterceptionMode::Direct),
@@ -133,8 +135,8 @@ pub(super) struct PortClaimant<'a> {
 enum PortNumberOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
-    /// The instance listens on that port number, either on this host or on another one. In the
-    /// latter case a similar instance may later start on this host.
+    /// An instance listens on the ServicePort's number on its host. That host may be a remote one:
+    /// a similar instance may later start here too.
     OnHost,
     /// The instance listens on the very IP address and port of the ServicePort. If the proxy
     /// intercepted that address, it could not connect to the instance.
@@ -162,7 +164,8 @@ pub(super) fn decide_placement(
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
     // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
-    // Stay redirected: the container that needed the port number has probably only stopped briefly.
+    // A port that was redirected stays redirected, because the container that needed the port
+    // number has probably only stopped briefly.
     let was_redirected = previous.and_then(PortPlacement::fallback_interception)
         == Some(InterceptionMode::Redirected);
     let is_needed = is_published
@@ -175,7 +178,8 @@ pub(super) fn decide_placement(
         _ if needs_builtin => PortPlacement::builtin(InterceptionMode::Direct),
         _ => PortPlacement::default(),
     };
-    // Do not steer if that would take connections meant for the agent itself or for the instance.
+    // Do not use BPF steering if it would divert connections that are meant for the agent's own
+    // port, or for an instance that listens on the ServicePort's address.
     let is_taken =
         host.agent_ports.contains(&port.1) || number_use == PortNumberOverlap::AtBindAddress;
     match host.can_steer && port.0 == Protocol::Tcp && !is_taken {

@@ -11,7 +11,7 @@ use super::{DATA_PROBLEM_COMPONENT, NamedServices, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
 pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
-/// Maximum number of hosts that a problem names.
+/// Maximum number of host names listed in one problem message.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The remedy for containers that differ from their project. It is deliberately not a command: the
 /// agent does not know the user's `-f`, `-p` and profiles, and without them a command could replace

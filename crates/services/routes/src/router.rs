@@ -59,8 +59,8 @@ pub struct Router {
 }
 
 impl Router {
-    /// Creates a router for a host that advertises `advertised`. If that is a loopback address, all
-    /// hosts share one machine.
+    /// Creates a router for a host whose advertised address is `advertised`. If that is a loopback
+    /// address, the router assumes that all hosts of the cluster run on one machine.
     pub fn for_host_at(advertised: IpAddr) -> Self {
         Self {
             is_loopback_shared: is_loopback(&advertised),
@@ -117,8 +117,9 @@ impl Router {
         self.routes.homes = Arc::new(tokens.collect());
     }
 
-    /// Returns the routes of `snapshot`. They are those of [`Routes::from_snapshot`], except that a
-    /// redirected port stays redirected while its route lasts.
+    /// Updates the routes to match `snapshot`, and returns them. The result equals that of
+    /// [`Routes::from_snapshot`], with one exception: a port that is redirected with nftables stays
+    /// redirected for as long as it has a route.
     pub fn apply_snapshot(&mut self, snapshot: &Snapshot) -> &Routes {
         self.apply_snapshot_at(snapshot, Instant::now())
     }
@@ -130,8 +131,9 @@ impl Router {
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offered ports have changed.
         let mut names = std::mem::take(&mut self.due_names);
-        // Remove instances before adding any. An instance has the same record whether its host is
-        // alive or silent (just declared dead), so a later removal would also remove the new entry.
+        // Remove instances before adding any. An instance keeps the same record when its host
+        // changes between alive and silent (just declared dead). Removing the old entry later would
+        // therefore also remove the new one.
         for instance in silent_instances_only_in(&older, snapshot) {
             names.extend(self.remove_instance(instance));
         }
@@ -325,12 +327,14 @@ impl Router {
             ..Tunnels::default()
         };
         let own = snapshot.hosts.get(&snapshot.hostname);
-        // A host without a key accepts no tunnels.
+        // A host without a tunnel key accepts no tunnels, so it offers none of its instances as
+        // targets.
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
-        // Leave out stateful instances unless this host is their service's home. Then even a remote
-        // agent that does not know the home cannot tunnel to the wrong copy.
+        // Leave out stateful instances unless this host is their service's home. This way, even a
+        // remote agent that does not know which host is the home cannot tunnel to the wrong copy of
+        // the data.
         let served = own.flat_map(|host| host.live_records());
         for service in served.filter(|service| !self.host.homes.excludes_from_routing(service)) {
             for port in service.port_list() {
@@ -385,7 +389,7 @@ impl Router {
         had_exclusions || has_exclusions
     }
 
-    /// Derives the named routes of a service.
+    /// Recomputes the routes by which stand-ins reach the service `name`.
     fn update_named_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
@@ -527,7 +531,7 @@ impl Router {
     }
 }
 
-/// Whether any host state has changed that affects the route of every port.
+/// Whether this host's state has changed in a way that affects the route of every port.
 fn change_affects_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
@@ -568,8 +572,8 @@ fn all_claims<'a>(
     claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 
-/// Returns the instances on hosts that are silent (just declared dead) in snapshot `one`, unless
-/// the host is in the same state in snapshot `other`.
+/// Returns the instances of each host that is silent (just declared dead) in snapshot `one`. Hosts
+/// whose silent entry is unchanged in snapshot `other` are skipped.
 fn silent_instances_only_in<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,

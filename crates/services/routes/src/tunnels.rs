@@ -61,15 +61,15 @@ pub struct Tunnels {
     /// Ports that guests (non-member client machines) may use, by tunnel tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_targets: BTreeMap<u64, GuestTarget>,
-    /// Whether incoming tunnels are expected: another host or a guest would need one to reach one
-    /// of the targets.
+    /// Whether this host expects incoming tunnels, because another host or a guest would need a
+    /// tunnel to reach one of the `targets`.
     pub is_expected: bool,
     /// The network namespaces of containers that can only be reached from inside, by IP address
     /// ([`LocalHost::namespaces`]).
     pub namespaces: BTreeMap<IpAddr, NetworkNamespace>,
 }
 
-/// Port on this host to which a tunnel may lead.
+/// A port of an instance on this host, to which incoming tunnels may connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelTarget {
     /// The port's protocol.

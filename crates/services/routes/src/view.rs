@@ -1,4 +1,5 @@
-//! Published view: a snapshot of the catalog and the routes derived from it.
+//! The [`View`] that the agent publishes to its components: a snapshot of the catalog, and the
+//! routes derived from that snapshot.
 
 use std::{
     net::IpAddr,
@@ -21,13 +22,14 @@ use super::{
 pub struct View {
     /// Snapshot of the catalog.
     pub catalog: Arc<Snapshot>,
-    /// Routes of the snapshot; empty until routing begins. Views share them until they change.
+    /// The routes derived from `catalog`; empty until routing begins. Consecutive views share this
+    /// value while the routes are unchanged.
     pub routes: Arc<Routes>,
     /// The state of this host from which the routes were derived.
     pub host: Arc<LocalHost>,
     /// Whether routing has begun. A data plane keeps the routes of an earlier agent until then.
     pub is_routing: bool,
-    /// Start-up steps that are not complete.
+    /// The names of the agent's start-up steps that are not complete yet.
     pub pending_steps: Vec<&'static str>,
 }
 

@@ -1,8 +1,9 @@
-//! Encodes routes and placements in the messages to proxy processes, which may run another version.
+//! Encodes routes and placements for the messages to proxy processes, which may run another
+//! version.
 //!
-//! The messages describe a [`PortPlacement`] with four fields. One of them, `is_withheld`, assigns
-//! the port to the built-in proxy. It is only set if the other fields do not already imply that,
-//! since no proxy needs to know why it serves a port.
+//! A message describes a [`PortPlacement`] with four fields. One of them, `is_withheld`, assigns
+//! the port to the built-in proxy. That field is only set if the other three do not already imply
+//! the assignment, since a proxy does not need to know why it serves a port.
 
 use std::borrow::Cow;
 

@@ -20,8 +20,8 @@ const LISTED_CONTAINERS_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteToBindAddress {
     Present,
-    /// The container is only on internal networks (on newer Docker versions), or only has addresses
-    /// of the other IP family.
+    /// The container has no such route. Either it is only on internal networks (on newer Docker
+    /// versions), or all its addresses are in a different IP family than the proxy's address.
     Absent,
 }
 
@@ -46,7 +46,7 @@ pub struct ClientContainer {
 }
 
 /// Returns the newest containers that have, or lack, a route to `bind_ip`, as selected by
-/// `gateway`. Empty if the Docker daemon is remote.
+/// `wanted_route`. The list is empty if the Docker daemon is remote.
 ///
 /// # Errors
 /// Fails if the Docker daemon is unreachable or does not respond within `timeout`.

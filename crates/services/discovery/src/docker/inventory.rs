@@ -33,8 +33,8 @@ impl Inventories {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
-    /// Adds a host's inventory, or records the host as unanswered if `answer` is `None`. The hosts
-    /// stay sorted by name, so that a command's output does not depend on the order of the
+    /// Adds a host's inventory, or records the host as unanswered if `response` is `None`. The
+    /// hosts stay sorted by name, so that a command's output does not depend on the order of the
     /// responses.
     pub fn add_response(&mut self, host: String, response: Option<Inventory>) {
         match response {

@@ -89,8 +89,8 @@ async fn follow_events(
     let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
         let listing = client.list_labelled(SERVICE_NAME_LABEL).await;
-        // A daemon that is shutting down stops its containers and then fails all listings, so apply
-        // the exit event directly.
+        // If the listing failed, apply the exit event without one. A daemon that is shutting down
+        // stops its containers and then fails all listings.
         if let (
             Err(_),
             EventAction::Exited(id) | EventAction::Removed(id) | EventAction::Failed { id, .. },
@@ -128,8 +128,8 @@ fn job_containers(containers: &[Container]) -> JobContainers {
         );
         let is_job = label.is_some()
             || (labels::is_hidden_from_discovery(container) && required.contains(job));
-        // Do not count a stopped `docker compose run` container as lacking a lock container:
-        // `docker compose up` would never replace it.
+        // A stopped `docker compose run` container must not mark its job as running without a lock.
+        // `docker compose up` never replaces such a container, so the mark would never be cleared.
         let is_left_behind = compose::is_one_off(container) && container.is_stopped();
         let dependencies = label.unwrap_or_default().split_terminator(',');
         let described = JobContainer {
@@ -144,9 +144,11 @@ fn job_containers(containers: &[Container]) -> JobContainers {
 }
 
 impl Jobs {
-    /// Updates the jobs from a container listing and, if given, a start event. Both are applied
-    /// together, so readers can conclude that a job has finished if its start was counted and it is
-    /// not running.
+    /// Updates the jobs from the `listed` containers. `started` is the container whose start event
+    /// caused the listing, if any.
+    ///
+    /// The listing and the start are applied in one step. A reader can therefore conclude that a
+    /// job has finished if its start was counted and it is not running.
     fn update(&mut self, listed: &JobContainers, started: Option<&JobContainer>) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();

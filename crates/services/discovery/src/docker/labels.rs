@@ -268,7 +268,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         container_name: Some(container.display_name().to_owned()),
         guidance: TroubleshootingHints::default(),
     });
-    // Put the rejection first, so that it survives truncation.
+    // Put the diagnostic about the rejected record first, so that it is kept when the list is
+    // truncated.
     warnings.splice(0..0, refused);
     warnings.truncate(WARNINGS_PER_CONTAINER_MAX);
     MappedContainer { instance, warnings }
@@ -296,9 +297,10 @@ fn build_service(
         locality: parse_locality(container, warnings),
         tags,
     };
-    // `Locality=any` is the default and is not stored as a policy. But if a port is published on a
-    // loopback address, callers prefer the instance on their own host unless the user explicitly
-    // set `any`. Record the explicit label in a tag for that case.
+    // `Locality=any` is the default, so it is not stored as a policy. However, it makes a
+    // difference for a port that is published on a loopback address: callers of such a port prefer
+    // the instance on their own host, unless the user explicitly set `any`. A tag therefore records
+    // the explicit label.
     let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
@@ -345,8 +347,8 @@ fn rejection_diagnostic(
     service: &Service,
 ) -> Option<Diagnostic> {
     let diagnostic = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
-    // Suggest the container's name as the service name, unless the proxy mode is unknown: renaming
-    // would not fix that.
+    // The suggested fix uses the container's name as the service name. Offer no such fix if the
+    // proxy mode is unknown, because a new name would not help.
     Some(match naming.label().filter(|_| service.mode().is_some()) {
         Some(label) => diagnostic.set_label(label, container.display_name()),
         None => diagnostic,
@@ -415,7 +417,8 @@ fn created_at(container: &Container) -> Timestamp {
 }
 
 fn parse_proxy_mode(container: &Container, warnings: &mut Vec<Diagnostic>) -> String {
-    // Project services default to TCP, because their clients expect a plain Docker network.
+    // Services of multi-host projects default to TCP mode, because their clients expect connections
+    // to behave as on a plain Docker network.
     let default = project::qualified_name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
     let value = container
         .label(PROXY_MODE_LABEL)
@@ -563,7 +566,8 @@ fn misspelt_label_diagnostics(
             redacted_excerpt(value)
         ));
         Some(match meant.split(' ').next() {
-            // The suggestion has no concrete port, so no fix can be offered.
+            // The suggested label name lacks a concrete port number, so no automatic fix can be
+            // offered.
             Some(first) if first.ends_with(',') => diagnostic,
             Some(first) if container.label(first).is_none() => {
                 diagnostic.remove_label(label).set_label(first, value)

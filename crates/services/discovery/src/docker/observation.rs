@@ -39,8 +39,8 @@ const CLOSED_PORT_TTL: Duration = Duration::from_secs(60);
 /// unconnected UDP client socket from a server socket.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
-/// Common reference point of all polling intervals, so that containers are polled in the same
-/// wake-up.
+/// The instant from which all polling intervals are counted. Sharing it lets one timer wake-up poll
+/// many containers.
 static POLL_EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Number and protocol of a port in a container.
@@ -52,7 +52,8 @@ pub(super) enum ProcessVisibility {
     Visible,
     /// The last poll found no process. The container may have exited.
     Lost,
-    /// At least two consecutive polls found no process.
+    /// At least two consecutive polls found none of the container's processes, so they count as
+    /// invisible to the agent.
     Hidden,
 }
 
@@ -81,8 +82,9 @@ pub(super) struct SocketObserver {
     unconfirmed: Vec<ContainerPort>,
 }
 
-/// Round-robin schedule of forced socket table reads, which happen even if the counters are
-/// unchanged. Their rate does not depend on the number of containers.
+/// Decides which container's socket tables are read next even though its socket counters are
+/// unchanged. Containers take turns, so the rate of these forced reads does not grow with the
+/// number of containers.
 #[derive(Debug, Default)]
 pub(super) struct ForcedSocketReadSchedule {
     /// When the next forced read is due, for new containers and for all others.
@@ -91,7 +93,8 @@ pub(super) struct ForcedSocketReadSchedule {
 }
 
 impl ForcedSocketReadSchedule {
-    /// Assigns each forced read that is due to the container that was read least recently.
+    /// If a forced read of socket tables is due, schedules it for the container whose tables were
+    /// read least recently. New containers and all others have separate schedules.
     pub(super) fn assign_due_reads(&mut self, observations: &mut [SocketObserver], now: Instant) {
         for (next, interval, is_new) in [
             (&mut self.next_for_new, FAST_FORCED_READ_INTERVAL, true),
@@ -173,8 +176,9 @@ impl SocketObserver {
 
     fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
         let known = self.ports();
-        // A new UDP port must be seen in two reads, except on the first read: a restarted agent
-        // must not withdraw a port that the previous agent announced.
+        // A new UDP port is only announced once two reads have seen it. The very first read is
+        // exempt, because a restarted agent must not withdraw a port that the previous agent
+        // announced.
         let is_confirmed = |port: &ContainerPort| {
             port.1 == Protocol::Tcp
                 || self.read_at.is_none()
@@ -185,8 +189,9 @@ impl SocketObserver {
             server_ports(&sockets).into_iter().partition(is_confirmed);
         if !unconfirmed.is_empty() {
             self.counts = None;
-            // Schedule an early poll to confirm new UDP ports, but not twice in a row: a busy DNS
-            // resolver always has unconfirmed ports.
+            // Schedule an early poll to confirm the new UDP ports. Do not do so twice in a row: a
+            // busy DNS resolver always has unconfirmed ports, and would cause constant fast
+            // polling.
             if self.unconfirmed.is_empty() {
                 self.due_at = now + FAST_POLL_INTERVAL;
             }

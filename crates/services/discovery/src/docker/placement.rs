@@ -105,12 +105,14 @@ pub struct Peer {
     pub service: String,
     /// The service's networks, as named in the Compose file.
     pub networks: BTreeSet<String>,
-    /// The stand-in service in the override file that callers connect to.
+    /// The name of the stand-in through which callers reach this service, in the generated Compose
+    /// override file.
     pub stand_in: Option<String>,
     /// Whether callers connect directly to the service's containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
-    /// The service in the override file that publishes this service's ports on the host.
+    /// The name of the stand-in that publishes this service's ports on the host, in the generated
+    /// Compose override file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress: Option<String>,
 }

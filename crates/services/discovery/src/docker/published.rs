@@ -25,8 +25,8 @@ use tokio::{sync::watch, time::timeout};
 use super::labels::HOST_NETWORK;
 use crate::DiscoveryStatus;
 
-/// How long to wait for the inspection of a new container. Docker only takes longer while it is
-/// starting the container.
+/// If the inspection of a new container takes longer than this, Docker must be starting the
+/// container. The inspection continues, but the container's ServicePorts are marked as pending.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
 const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -113,10 +113,12 @@ impl PublishedPorts {
         }
     }
 
-    /// Records the port bindings of a newly created container.
+    /// Records the port bindings of a newly created container. `ports` are the container's
+    /// ServicePorts.
     ///
     /// If Docker is already starting the container, the inspection blocks until the start is
-    /// complete. During that wait, assume that the container may publish its ServicePorts, `ports`.
+    /// complete. During that wait, `ports` are marked as pending, because the container may turn
+    /// out to publish them.
     async fn add_created_container(
         &mut self,
         client: &DockerClient,

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-/// Delays of the refreshes after an event.
+/// The times after a container's event at which the container is fetched from Docker again.
 const RECHECK_DELAYS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(2)];
 
 /// Pending refreshes, by full container ID.

@@ -24,8 +24,9 @@ fn describe_instance_for_labels(labels: &[&str]) -> String {
 
 #[test]
 fn released_labels_have_an_effect() {
-    // Start from one known label: merely having any of our labels changes the instance, and must
-    // not count as an effect.
+    // Compare against a container that already has one Sidecar label. The mere presence of any
+    // Sidecar label changes the instance, and that change must not count as an effect of the label
+    // under test.
     let base = "HealthCheckRise=7";
     assert_eq!(
         describe_instance_for_labels(&[base, "NoSuchLabel=true"]),

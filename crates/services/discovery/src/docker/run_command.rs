@@ -58,8 +58,9 @@ const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Na
 /// Substrings that mark a label or option as secret, whatever its value looks like.
 const SECRET_MARKERS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
 
-/// Builds the command line that replaces the `old` container of `image`. `name_label` is the label
-/// that holds the service name.
+/// Builds the shell command that replaces a container with a corrected one. `old` and `image` are
+/// the `docker inspect` output of the container and of its image. `name_label` is the label that
+/// holds the service name.
 ///
 /// # Errors
 /// Returns the name of a setting that the command could not preserve.
@@ -106,8 +107,8 @@ struct RunCommand<'a> {
     id: &'a str,
     /// The shell-quoted options, image and arguments.
     words: Vec<String>,
-    /// Whether the new container needs volumes or values from the old one, which is then removed
-    /// only after the new one has started.
+    /// Whether the new container needs volumes or values from the old one. If so, the command
+    /// removes the old container only after the new one has started.
     needs_old: bool,
 }
 
@@ -265,7 +266,8 @@ impl<'a> RunCommand<'a> {
         } else if mounts().count() > array_elements(&self.old["HostConfig"]["Binds"]).count() {
             self.words.push(format!("--volumes-from {}", self.id));
         }
-        // Stop a container with volumes gracefully, so that it can flush its data.
+        // If the old container has mounts, the command must stop it gracefully, so that it can
+        // flush its data.
         self.needs_old |= mounts().next().is_some();
         Ok(())
     }
@@ -317,8 +319,9 @@ impl<'a> RunCommand<'a> {
             .filter(move |(name, value)| defaults[name] != **value)
     }
 
-    /// Returns the shell word for a command argument. `before` is the preceding argument. A
-    /// possible secret is read from `place` in the old container instead.
+    /// Returns `value`, an argument of the container's command, as a shell word. If `value` may be
+    /// a secret, the word does not contain it, but reads it from `place` in the old container with
+    /// `docker inspect`. `before` is the preceding argument, which helps to recognise a secret.
     fn shell_argument(&mut self, place: &str, before: &str, value: &str) -> String {
         if is_certainly_not_secret(before, value) {
             shell_quote(value)
@@ -327,8 +330,9 @@ impl<'a> RunCommand<'a> {
         }
     }
 
-    /// Returns a shell substitution that reads the value at `place` in the old container's
-    /// inspection.
+    /// Returns a `"$(docker inspect …)"` shell substitution that reads a value from the old
+    /// container. `place` holds the arguments of the Go template function `index` that select the
+    /// value.
     fn docker_inspect_substitution(&mut self, place: &str) -> String {
         self.needs_old = true;
         let format = shell_quote(&format!("{{{{index {place}}}}}"));

@@ -1,7 +1,7 @@
-//! How long a container may take to exit after its stop signal. Pure.
+//! Computes how long a container may take to exit after its stop signal. Pure.
 //!
-//! `docker stop` sends the container's stop signal, waits for the grace period, then kills it.
-//! Docker reports the signal first, and from then on the container only serves its established
+//! `docker stop` sends the stop signal, waits for the grace period, and then kills the container.
+//! Docker reports the signal in an event. From then on, the container only serves its established
 //! connections.
 
 use std::time::Duration;
@@ -14,8 +14,9 @@ pub const SIGKILL_EXIT_CODE: i64 = 137;
 pub const SIGNAL_EXIT_CODES: [i64; 3] = [130, SIGKILL_EXIT_CODE, 143];
 /// Docker's default grace period, for a container without one of its own.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest grace period to wait for. `docker stop -t` can override the container's own grace
-/// period, and no event reports that.
+/// Upper limit on how long the agent waits for a stopping container to exit. A limit is needed
+/// because `docker stop -t` can override the container's own grace period, and no event reports
+/// that.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Extra time for Docker to kill a container after the grace period.
 const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
@@ -27,7 +28,7 @@ pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
         Some(Ok(seconds)) => {
             Duration::from_secs(seconds).clamp(DEFAULT_STOP_TIMEOUT, STOP_TIMEOUT_MAX)
         }
-        // A negative timeout is unlimited.
+        // Docker treats a negative stop timeout as unlimited.
         Some(Err(_)) => STOP_TIMEOUT_MAX,
     };
     grace + GRACE_PERIOD_MARGIN

@@ -60,8 +60,8 @@ const STALE_LISTING_RESYNC_DELAY: Duration = Duration::from_secs(2);
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
 /// Ping timeout, after which the daemon counts as unresponsive.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// For this long after resubscribing, events may be replayed ones that are older than the latest
-/// container listing.
+/// For this long after the watcher resubscribes, an event may be a replay that is older than the
+/// latest container listing.
 const EVENT_REPLAY_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum time that one container listing may spend on inspecting containers in order to suggest
 /// fix commands.
@@ -69,7 +69,8 @@ const LISTING_INSPECTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the Docker daemon.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The backoff is reset if the event stream lasted at least this long.
+/// The reconnect backoff starts again from its minimum if the connection to the daemon had lasted
+/// at least this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a session with the Docker daemon ended.
@@ -94,7 +95,8 @@ pub(super) struct DockerWatcher {
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
     compose_projects: ComposeProjects,
     placements_state: PlacementsReadState,
-    /// Deadline for the inspections needed to suggest fixes.
+    /// The time after which the watcher stops inspecting containers in order to suggest fixes for
+    /// them.
     inspect_deadline: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
@@ -109,9 +111,10 @@ pub(super) struct DockerWatcher {
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
     latest_event: Option<i64>,
-    /// Until this time, events may be replayed ones that are older than the session's listing.
+    /// Until this time, an event may be a replay that is older than the container listing made
+    /// after reconnecting.
     replay_until: Option<Instant>,
-    /// Time of the first listing of the current session.
+    /// When the containers were first listed after the watcher last connected to the daemon.
     listed_at: Option<Instant>,
     /// Time of the latest listing, and the deadline of the next one.
     latest_listing: Instant,
@@ -174,8 +177,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Reports that the daemon was lost, and withdraws the instances that cannot be kept. Returns
-    /// the backoff before the next session.
+    /// Reports that the connection to the daemon was lost, and withdraws the instances that can no
+    /// longer stay announced. Returns the delay before reconnecting.
     async fn handle_session_end(
         &mut self,
         error: &EngineError,
@@ -189,8 +192,8 @@ impl DockerWatcher {
             backoff.reset();
         }
         let lost_at = *self.lost_at.get_or_insert(now);
-        // If the agent's bind mount of the Docker socket is merely stale, the daemon and its
-        // containers are still running. Keep the containers announced without a time limit.
+        // A stale bind mount of the Docker socket does not mean that the daemon or its containers
+        // have stopped. In that case, keep the containers announced without a time limit.
         let is_old_mount = matches!(error, EngineError::StaleMount);
         let hold = self.config.hold.filter(|_| !is_old_mount);
         let is_hanging = matches!(error, EngineError::Timeout(_));
@@ -242,8 +245,8 @@ impl DockerWatcher {
         self.withdraw_if_daemon_starting().await?;
         self.client.negotiate_api_version().await?;
 
-        // Subscribe before the listing, so that no change falls between the two. Docker replays the
-        // events since the previous session.
+        // Subscribe to events before listing the containers, so that no change falls between the
+        // two requests. `since` makes Docker replay the events that were missed while disconnected.
         let since = self.latest_event.map(|at| at.saturating_add(1));
         let mut stream = self.client.events(since).await?;
         self.resync().await?;
@@ -276,8 +279,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Returns when to list all containers next: at the regular interval, or earlier if a listing
-    /// has to confirm an event.
+    /// Returns when to list all containers next. That is after the regular interval, or earlier if
+    /// a listing is needed to confirm the state that an event reported.
     fn next_resync_at(&self) -> Instant {
         let wanted = self.tracked.next_deadline();
         let soon = wanted.map(|at| at.max(self.latest_listing + RESYNC_DELAY));
@@ -395,8 +398,8 @@ impl DockerWatcher {
         } else {
             self.delete_instance(short).await?;
         }
-        // Keep the diagnostics of a container that may come back, so that they are logged only
-        // once.
+        // Keep the diagnostics of a container that is in a restart loop, so that they are not
+        // logged again at each restart.
         if !self.is_still_restarting(id).await {
             self.tracked.entry(id).restart = None;
             if self.announced_crashed_instance(short).is_none() {
@@ -452,8 +455,8 @@ impl DockerWatcher {
             self.delete_instance(short).await?;
             return self.refresh_network_users(id).await;
         }
-        // Only an inspection shows the container's own stop signal and grace period. That is slow,
-        // so the common signals were handled above.
+        // The container may have a custom stop signal and grace period, which only an inspection
+        // shows. An inspection is slow, so the common signals were handled above without one.
         let Some(container) = self.client.try_inspect(id).await else {
             return Ok(());
         };
@@ -511,7 +514,8 @@ impl DockerWatcher {
             instances.extend(self.find_crashed_instance(container).await);
         }
         for skipped in &unreadable {
-            // The container still exists, so its last known instance stays.
+            // A container that cannot be decoded still exists, so keep announcing its last known
+            // instance.
             instances.extend(self.handle_undecodable_container(skipped));
         }
         instances.extend(self.retained_crashed_instances(&instances));
@@ -573,8 +577,9 @@ impl DockerWatcher {
         }
     }
 
-    /// Boxes [`Self::announce_container`]. In unoptimised builds, each call site reserves the
-    /// future's full size on the caller's stack, and many event handlers call this.
+    /// Calls [`Self::announce_container`] through a boxed future, to save stack space. In
+    /// unoptimised builds, each call site reserves the full size of an unboxed future, and many
+    /// event handlers call this function.
     fn refresh_container(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
         Box::pin(self.announce_container(id))
     }

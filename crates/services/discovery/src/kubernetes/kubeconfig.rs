@@ -1,6 +1,6 @@
-//! Parser for a kubeconfig, the file that `kubectl` reads: the server, the trusted certificates and
-//! the credentials of its current context. Errors name a key of the file and what is expected
-//! there, and repeat no value.
+//! Parses a kubeconfig, the file that `kubectl` reads, to get the server, the trusted certificates
+//! and the credentials of its current context. An error names the faulty key and what is expected
+//! there, but never quotes a value.
 
 use std::path::Path;
 

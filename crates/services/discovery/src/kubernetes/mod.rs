@@ -145,8 +145,8 @@ impl Reflectors {
             dialer: Dialer::new(resolver),
             timeout: config.timeout,
         };
-        // Unless all nodes are announced, filter by this node, so that each agent of a large
-        // cluster only receives its own pods and node.
+        // If only this node's pods are announced, let the API server filter by node. Each agent of
+        // a large cluster then receives only its own pods and node.
         let from_cache = !config.all_nodes;
         let this_node = |field: &str| from_cache.then(|| format!("{field}={node}"));
         let pods = ObjectSelection {
@@ -183,8 +183,8 @@ struct KubernetesSource {
     report: StatusReporter,
     events_tx: SourceSender,
     hold: Option<Duration>,
-    /// The object kinds that are not being watched, each with its problem, or `None` if it is just
-    /// being relisted.
+    /// The object kinds that are not being watched right now. The value is the problem that stopped
+    /// the watch, or `None` if the objects are merely being listed again.
     unwatched: BTreeMap<&'static str, Option<Problem>>,
     /// Start of the outage; `None` if all watches work.
     lost_at: Option<Instant>,

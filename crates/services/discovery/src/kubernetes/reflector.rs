@@ -19,7 +19,8 @@ use sys::backoff::{Backoff, jittered};
 
 /// Minimum and maximum delay before a retry, unless the server asks for more.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
-/// The backoff is reset if a watch lasted at least this long.
+/// The retry backoff starts again from its minimum if the failed watch had been open for at least
+/// this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
 /// Transient failures are only reported once they have lasted this long.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -102,7 +103,7 @@ struct ReflectorTask<T> {
     /// The `Retry-After` delay of the last response.
     retry_after: Option<Duration>,
     backoff: Backoff,
-    /// Time of the next attempt.
+    /// The earliest time at which the next request may be sent to the API server.
     next_at: Instant,
     /// When to list all objects again even if no watch has failed.
     relist_at: Instant,
@@ -218,7 +219,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 Some(bytes) => self.list_watch.receive_watch_bytes(&bytes)?,
                 None => {
                     self.watch = None;
-                    // A server ends watches early when it stops, or when its store was replaced.
+                    // If the watch ended before its timeout, list all objects again. An API server
+                    // ends watches early when it stops, or when its data store was replaced.
                     let lasted = self.opened_at.map(|at| at.elapsed().as_secs());
                     if lasted.is_some_and(|seconds| seconds + 1 < WATCH_TIMEOUT_SECONDS) {
                         self.list_watch.relist();

@@ -17,9 +17,10 @@ use super::{
 };
 use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_bool};
 
-/// Maximum number of objects of a kind: twice as many as the largest clusters have.
+/// Maximum number of cached pods, Services or nodes, counted per kind. This is twice as many as the
+/// largest clusters have.
 const OBJECTS_PER_KIND_MAX: usize = 300_000;
-/// Maximum length of Kubernetes' message about a pod that is shown, in characters.
+/// Maximum number of characters shown of the status message that Kubernetes reports for a pod.
 const POD_STATUS_REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.
 const READINESS_CHECK_KIND: &str = "Kubernetes";
@@ -32,9 +33,10 @@ pub(super) const TERMINATING_NOTICE: &str = "it is terminating and gets no new c
 pub(super) struct StoreUpdate {
     /// Instance events to send to the health checker.
     pub(super) events: Vec<SourceEvent>,
-    /// The diagnostics of each affected pod, replacing its earlier ones.
+    /// The name of each affected pod, with the diagnostics that replace the pod's earlier ones.
     pub(super) diagnostics: Vec<(String, Vec<String>)>,
-    /// Whether `remarks` covers all pods, so that all other diagnostics can be dropped.
+    /// Whether `diagnostics` covers all pods. If so, the earlier diagnostics of any pod that it
+    /// omits can be dropped.
     pub(super) is_complete: bool,
 }
 
@@ -70,7 +72,8 @@ impl KubernetesStore {
         self.pods.is_listed && self.services.is_listed && self.nodes.is_listed
     }
 
-    /// Applies an event of a pod.
+    /// Applies a watch event about a pod, and returns the resulting changes to instances and
+    /// diagnostics.
     pub(super) fn apply_pod(&mut self, event: ObjectEvent<Pod>) -> StoreUpdate {
         match self.pods.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
@@ -80,7 +83,8 @@ impl KubernetesStore {
         }
     }
 
-    /// Applies an event of a Service.
+    /// Applies a watch event about a Service, and returns the resulting changes to instances and
+    /// diagnostics.
     pub(super) fn apply_service(&mut self, event: ObjectEvent<KubeService>) -> StoreUpdate {
         match self.services.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
@@ -88,7 +92,8 @@ impl KubernetesStore {
         }
     }
 
-    /// Applies an event of a node.
+    /// Applies a watch event about a node, and returns the resulting changes to instances and
+    /// diagnostics.
     pub(super) fn apply_node(&mut self, event: ObjectEvent<Node>) -> StoreUpdate {
         match self.nodes.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
@@ -182,8 +187,9 @@ impl KubernetesStore {
         update
     }
 
-    /// Converts a pod to an instance, if it is to be announced, and diagnostics. `services` are the
-    /// Services with the same namespace and `ServiceName`, sorted by name.
+    /// Converts a pod to an instance. Returns the instance (`None` if the pod is not to be
+    /// announced) and the pod's diagnostics. `services` are the Kubernetes Services that have the
+    /// pod's namespace and `ServiceName` label, sorted by name.
     fn map_pod(
         &self,
         key: &str,
@@ -284,8 +290,9 @@ impl KubeService {
     }
 }
 
-/// Returns the node ports through which these Services reach the pod. If two have the same service
-/// port, the first wins. Adds a diagnostic for each reason why clients cannot reach the pod.
+/// Returns the node ports through which these Services reach the pod. If two node ports have the
+/// same service port, only the first is used. Adds a diagnostic for each reason why clients cannot
+/// reach the pod.
 fn node_ports_for_pod(
     pod: &Pod,
     services: &[&KubeService],
@@ -352,7 +359,7 @@ struct ObjectStore<T> {
 /// Which cached objects an event has changed.
 enum ObjectChange<T> {
     Nothing,
-    /// One object changed: its old value, and its key.
+    /// One object has changed. Holds the object's previous value, if any, and its key.
     One(Option<T>, String),
     All,
 }

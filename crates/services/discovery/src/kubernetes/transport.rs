@@ -31,8 +31,8 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 /// Minimum time between the starts of two watches. It prevents a busy loop if the server ends every
 /// watch immediately.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Idle timeout of a watch. It only fires if the server has ended the watch but this host did not
-/// learn of it.
+/// How long a watch may deliver no data before it is abandoned. This exceeds the server's own
+/// timeout, so it only expires if the server ended the watch without this host noticing.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 5);
 /// Keepalive interval. A server that vanished is detected after about three times this.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -21,7 +21,8 @@ use net::percent_encoded;
 const PAGE_OBJECTS_MAX: u32 = 250;
 /// Time for which the server keeps a watch open, in seconds.
 pub(super) const WATCH_TIMEOUT_SECONDS: u64 = 290;
-/// Maximum size of an object in a watch: etcd stores none above 3 MiB.
+/// Maximum size of one object in a watch response, in bytes. etcd stores no object larger than 3
+/// MiB.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
 /// The status code for a resource version that is too old to watch from.
 const HTTP_GONE: u16 = 410;
@@ -33,8 +34,8 @@ pub(super) struct ObjectSelection {
     pub(super) namespace: Option<String>,
     pub(super) labels: Option<String>,
     pub(super) fields: Option<String>,
-    /// Whether there are few enough objects to list them in one page, which the server serves from
-    /// its cache.
+    /// Whether the first listing may come from the API server's cache. The cache returns all
+    /// objects in one page, so this is only set if there are few of them.
     pub(super) from_cache: bool,
 }
 
@@ -62,7 +63,8 @@ pub(super) enum ObjectEvent<T> {
     Delete(KeyedObject<T>),
 }
 
-/// An error response, or one that cannot be used.
+/// Why a list or watch response cannot be used: the API server returned an error, or invalid
+/// content.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WatchError {
     #[error("HTTP status {code}: {message}")]
@@ -78,18 +80,20 @@ pub(super) enum WatchError {
     NoVersion,
 }
 
-/// What the next request asks for.
+/// The stage of the list-and-watch protocol, which determines the next request to the API server.
 #[derive(Debug, PartialEq, Eq)]
 enum ListPosition {
-    /// The first listing, in any version that the server has in its cache.
+    /// The next request is the first listing. The server may answer it from its cache, which may be
+    /// out of date.
     Cached,
-    /// The first page of a listing of the latest state.
+    /// The next request fetches the first page of an up-to-date listing.
     Start,
-    /// An unpaginated listing of the latest state, after the server expired a paginated one.
+    /// The next request fetches an up-to-date listing in one piece, because the server let a
+    /// paginated listing expire.
     Whole,
-    /// The listing's next page, identified by this `continue` token.
+    /// The next request fetches the listing's next page, identified by this `continue` token.
     Page(String),
-    /// A watch of the changes after this resource version.
+    /// The next request watches for the changes after this resource version.
     After(String),
 }
 

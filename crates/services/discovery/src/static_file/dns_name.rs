@@ -17,7 +17,7 @@ use super::{
     port_tests::{PortKey, PortTests},
 };
 
-/// Maximum number of other addresses that are tested when the one in use fails.
+/// Maximum number of a DNS name's other addresses that are tested when its current address fails.
 const ALTERNATIVE_ADDRESSES_MAX: usize = 8;
 
 /// The addresses of one DNS name in the static file, and the instances and ports that use it.
@@ -36,7 +36,7 @@ pub(super) struct DnsName {
 }
 
 impl DnsName {
-    /// Creates a name whose last address is known.
+    /// Creates the state of a DNS name that is known to have last resolved to `address`.
     pub(super) fn with_address(address: IpAddr) -> Self {
         Self {
             address: Some(address),

@@ -34,7 +34,8 @@ use crate::Instance;
 /// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers
 /// most lookups.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of former addresses in a record, which has to fit into a datagram.
+/// Maximum number of former IP addresses that one service record lists. The limit exists because a
+/// record has to fit into one gossip datagram.
 const FORMER_ADDRESSES_MAX: usize = 8;
 
 /// The DNS names of a static file, and their addresses.

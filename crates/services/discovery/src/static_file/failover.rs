@@ -28,7 +28,7 @@ pub(super) enum CheckSummary {
     Failed,
 }
 
-/// The health of the address in use.
+/// The health of the address that is currently announced for a DNS name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AddressHealth {
     pub(super) address: IpAddr,
@@ -44,7 +44,8 @@ pub(super) struct AddressHealth {
 pub(super) struct DnsNameOutage {
     /// When the address in use stopped accepting connections on all ports.
     closed_since: Option<Instant>,
-    /// The address to return to between rounds of trying the others.
+    /// The address that was in use first. It is used again between rounds of trying the other
+    /// addresses.
     first_address: Option<IpAddr>,
     delays: Backoff,
     next_trial: Instant,

@@ -11,14 +11,15 @@ use tokio::time::Instant;
 
 /// Address changes that are at least this far apart count as unrelated.
 const CHANGE_SERIES_GAP_MAX: Duration = Duration::from_secs(300);
-/// Maximum number of address changes in a series that still count as failovers: a failover and its
-/// failback. More changes mean that the name rotates.
+/// Maximum number of closely spaced address changes that still count as failovers: one failover,
+/// and the switch back. A DNS name with more changes counts as round-robin.
 const FAILOVERS_PER_SERIES_MAX: u32 = 2;
 /// A DNS name stops counting as round-robin once its address has been stable for this multiple of
 /// the longest gap between its changes.
 const ROTATION_END_GAP_FACTOR: u32 = 3;
-/// Minimum time without a change before a rotation is over. Name servers with inconsistent caches
-/// cause a short rotation after a failover.
+/// Minimum time for which a DNS name's address must be stable before the name stops counting as
+/// round-robin. After a failover, name servers with inconsistent caches briefly make a name look
+/// like a round-robin one.
 const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of former addresses to remember per DNS name. They are gossiped, and a name may
 /// keep resolving to new ones indefinitely.

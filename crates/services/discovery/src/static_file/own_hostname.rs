@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The address that Debian and Ubuntu give to the host's name and its aliases.
 const DEBIAN_HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
-/// Returns whether `name` resolves to the loopback `address` only because it is one of the
-/// `hostnames`. Any other name with such an address is meant to stay on its host, like `localhost`.
+/// Returns whether `name` is one of this host's `hostnames`, and resolves to the loopback `address`
+/// only for that reason. Other names with a loopback address, such as `localhost`, are deliberately
+/// local, and return false.
 pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> bool {
     let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
     let is_hostname = |hostname: &String| first_label(hostname) == first_label(name);

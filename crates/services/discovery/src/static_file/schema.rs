@@ -326,7 +326,8 @@ scalar!(BalancingValue, "a text, true or false",
     visit_str(Str: &str) => |text| Some(BalancingValue(text.to_owned()))
 );
 
-/// Like [`BalancingValue`], for a key that other tools use too: a value of any other type is ignored.
+/// Like [`BalancingValue`], but a value that is neither a string nor a boolean is ignored instead
+/// of rejected. Used for a key that other tools also put in the file.
 #[derive(Debug, Default)]
 struct LenientBalancingValue(String);
 

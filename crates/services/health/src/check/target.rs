@@ -19,7 +19,8 @@ use net::connector::Address;
 /// Commands that certainly send their HTTP request from the host. Other commands, such as `docker
 /// exec`, may send it from inside the container.
 const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
-/// DNS zones in which service names resolve to the proxy.
+/// The DNS zones in which a service's name resolves to the proxy's address rather than to an
+/// instance.
 const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 
 /// A check whose address is not that of its instance.
@@ -100,8 +101,9 @@ fn find_target_error<'a>(
     let by_service_port = ports.clone().find(|port| port.service_port == number);
     let by_real_port = ports.clone().find(|port| port.port == number);
     if is_data_plane {
-        // The check targets the proxy's address. That is no error if the instance uses the host's
-        // network and this port: it may listen on all addresses, and respond itself.
+        // The check connects to the proxy's address. That is not an error if the instance uses host
+        // networking and has this port itself. The instance may then listen on all addresses, and
+        // answer the check directly.
         let may_respond_directly = instance.own_network.is_none() && by_real_port.is_some();
         return (by_service_port.is_some() && !may_respond_directly).then_some(TargetError {
             reason: "the port of its own service, which is routed to any \
@@ -117,14 +119,15 @@ fn find_target_error<'a>(
         .find(|port| container_port_of(instance, port) == number);
     let meant = by_inner_port.or(by_service_port).or(by_real_port);
     let is_own_port = meant.is_some() || instance.container_ports.contains(&number);
-    // A command's options or a `Host` header may route the check through a reverse proxy on the
-    // host.
+    // The check may deliberately go through a reverse proxy on the host if it has a `Host` header,
+    // or is a command with options.
     let mut fields = instance.check.headers.0.keys();
     let is_plain =
         kind != CheckKind::External && !fields.any(|field| field.eq_ignore_ascii_case("host"));
     if network.names.contains(&name) {
-        // The container's name may resolve on the host after all. But if the port is only a
-        // ServicePort, the check is wrong in any case, since the container has no such port.
+        // A container's name might resolve on the host, so using it is not certainly wrong. The
+        // check is certainly wrong if its port is only a ServicePort, since the container has no
+        // such port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
         return Some(TargetError {
             reason: "but the check runs on the host, and only containers know that name",
@@ -192,7 +195,8 @@ fn find_authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
             '{' => depth += 1,
             '}' => depth -= 1,
             _ if depth > 0 => {}
-            // Skip credentials, so that they stay unchanged and out of all messages.
+            // Leave any `user:password@` out of the range, so that a suggested fix keeps the
+            // credentials and no message shows them.
             '@' => span.start = offset + at + 1,
             '/' | '?' | '#' | ' ' | '\'' | '"' => {
                 span.end = offset + at;

@@ -87,7 +87,8 @@ impl<P: Probe> HealthChecker<P> {
 
     fn plan_check(&self, instance: &Instance, previous: Option<&MonitoredInstance>) -> CheckPlan {
         let mut plan = self.nat.plan_check(instance, &self.defaults);
-        // If the port already needed the TCP fallback, do not send it another HTTP request.
+        // If the previous plan had already fallen back to a TCP check for this port, do not send
+        // the port another HTTP request.
         if let (Some(trial), Some(previous)) = (&plan.trial, previous)
             && trial.fallback == previous.plan.check
             && previous.plan.default_notice.is_some()

@@ -80,8 +80,8 @@ impl MonitoredInstance {
         })
     }
 
-    /// Describes an unhealthy instance as a problem. Its `what` is the same whether the instance is
-    /// failing or damped, so that flapping counts as one problem.
+    /// Returns the problem to report for an unhealthy instance. The problem's headline (`what`) is
+    /// identical for a failing and a flap-damped instance, so that flapping counts as one problem.
     fn failure_problem(&self) -> Option<Problem> {
         let last = self
             .last
@@ -112,8 +112,9 @@ impl MonitoredInstance {
         let problem = problem.because(&cause);
         let has_answered = self.findings.has_answered;
         let is_explained = plan.failure_cause(has_answered).is_some();
-        // A certain listening fault explains the failure even if the check seemed to get a
-        // response: Docker's userland proxy accepts connections that the container then refuses.
+        // If the container is known to listen on the wrong address, that explains the failure even
+        // if the check seemed to get a response. Docker's userland proxy accepts connections that
+        // the container then refuses.
         if let Some(fault) = &self.fault
             && (fault.is_certain || (!has_answered && plan.check.needs_connection()))
             && !is_explained

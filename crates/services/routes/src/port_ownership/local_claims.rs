@@ -115,7 +115,7 @@ pub struct LocalClaims {
     hostname: String,
     host: LocalHost,
     entries: BTreeMap<PortClaim, ClaimEntry>,
-    /// The entries that this agent has decided to be [`LocalClaimState::Untried`].
+    /// The claims that this agent has put in the state [`LocalClaimState::Untried`].
     untried: BTreeSet<PortClaim>,
     waits: WaitingClaims,
     reservations: Reservations,
@@ -130,7 +130,8 @@ struct ClaimEntry {
     /// Whether the running agent has decided the state; false for a state loaded from the previous
     /// agent's file.
     is_decided: bool,
-    /// Whether no instance had the claim at the last sweep.
+    /// Whether no instance was making this claim when [`LocalClaims::sweep_expired`] last looked
+    /// for unused claims.
     is_unused: bool,
 }
 
@@ -147,13 +148,14 @@ struct RelatedClaims<'a> {
     proven: Option<ClaimState>,
 }
 
-/// The reservations that concern a claim.
+/// The port reservations that affect whether one claim may take its ServicePort.
 #[derive(Debug)]
 struct ClaimReservations {
     /// If the port is still reserved for the claim's own service, the claim state that the service
     /// last had.
     own: Option<ClaimState>,
-    /// Claims that the same workload made under other names. Their reservations do not block it.
+    /// The claims that the same workload made before its service was renamed. Reservations for
+    /// those claims do not block the current claim.
     former_claims: Vec<PortClaim>,
     /// The longest-lasting reservation for another workload.
     conflicting: Option<Reservation>,
@@ -201,7 +203,8 @@ impl LocalClaims {
         changed.map(|(state, claim)| (claim, state)).collect()
     }
 
-    /// Returns the claims of a record that can receive traffic.
+    /// Returns the ServicePort claims of a record, each with its port. Ports that cannot receive
+    /// traffic are skipped.
     pub fn claims_of(record: &Service) -> impl Iterator<Item = (PortClaim, &Port)> {
         let ports = record.port_list().iter();
         ports.filter_map(move |port| claim_of(record, port))
@@ -221,8 +224,9 @@ impl LocalClaims {
         claims.any(|(other, _)| other.conflicts_with(claim))
     }
 
-    /// Records the workload behind an instance that is going away. Call this before the affected
-    /// claims are decided again.
+    /// Records that an instance is going away and gives up its claims. This lets its `workload` be
+    /// recognised if it returns under another service name. Call this before the affected claims
+    /// are decided again.
     pub fn record_instance_end(&mut self, record: &Service, workload: Workload<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
             for identity in workload.identities(record, &claim) {
@@ -232,8 +236,8 @@ impl LocalClaims {
     }
 
     /// Processes a catalog change, and returns this host's claims that must be decided again.
-    /// `is_own` means that this host announces the instance. `has_rival` tells whether the catalog
-    /// has a claim that conflicts with a given one.
+    /// `is_own` means that this host announces the changed instance. `has_conflicting_claim` tells
+    /// whether the catalog has a claim that conflicts with a given one.
     pub fn observe_catalog_change(
         &mut self,
         change: &Change,
@@ -258,9 +262,10 @@ impl LocalClaims {
                 }
             }
             if has_conflicting_claim(&claim) {
-                // A waiting claim can only affect conflicting claims that have never passed a
-                // health check, so only decide those again. Otherwise, with many conflicting
-                // claims, each would trigger a new decision for all the others.
+                // A claim that is waiting can only affect those conflicting claims that have never
+                // passed a health check, so only they are decided again. If all conflicting claims
+                // were decided again, each of many such claims would trigger a new decision for all
+                // the others.
                 let is_conflicting = |own: &&PortClaim| own.conflicts_with(&claim);
                 match claim_state {
                     ClaimState::Waiting => {
@@ -300,12 +305,13 @@ impl LocalClaims {
     }
 
     /// Decides whether `claim` holds its port or waits. `contenders` are this host's instances that
-    /// make the claim, and `records` are all live records that concern it. Returns whether the
-    /// claim's state has changed.
+    /// make the claim, and `records` are all live records that concern the claim. Returns whether
+    /// the claim's state has changed.
     ///
     /// An instance that was running before this agent started may already have held the port, even
     /// if the previous agent left no record of that. Such an instance does not wait like a new one.
-    /// If `may_be_junior` returns true for the current holder, the two are ranked by age instead.
+    /// If `may_be_newer` returns true for the current holder, the instance and the holder are
+    /// ranked by age instead.
     pub fn decide_claim(
         &mut self,
         claim: &PortClaim,
@@ -338,9 +344,9 @@ impl LocalClaims {
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_newer(holder);
         let is_blocked = match related.holder {
-            // Rules 1 and 5 in the module documentation: a new claim waits for the holder, and an
-            // established one only if the holder outranks it. Age must not help a new claim, or an
-            // old container that starts again would take the port.
+            // Rules 1 and 5 in the module documentation: a new claim always waits for the holder.
+            // An established claim waits only if the holder outranks it. A new claim must not win
+            // by its instance's age, or an old container that starts again would take the port.
             Some((_, holder)) => {
                 !may_contend(holder) || related.holder_outranks(wanted, contenders)
             }
@@ -376,9 +382,11 @@ impl LocalClaims {
         before != Some(decided.claim_state())
     }
 
-    /// Once a minute, forgets expired reservations, and claims that were missing from `in_use` in
-    /// two consecutive sweeps. Waiting for the second sweep keeps a claim's state while its
-    /// container is replaced, and while a host shuts down or starts its containers.
+    /// Forgets expired reservations, and the claims that were missing from `in_use` in two
+    /// consecutive sweeps. Sweeps at most once a minute.
+    ///
+    /// A claim survives the first sweep so that it keeps its state while its container is replaced,
+    /// and while the host shuts down or starts its containers.
     pub fn sweep_expired(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
         if now < *self.swept_at.get_or_insert(now) + RESERVATION_TTL {
             return;
@@ -416,10 +424,10 @@ impl LocalClaims {
             let same = ports
                 .filter_map(|port| claim_of(record, port))
                 .filter(|(other, _)| other == claim);
-            // Without a state file, assume that the instance was healthy before and keeps the port.
-            // The exception is a port that only this host can reach, on an instance that is not
-            // serving. Other hosts have never routed that claim, so it must not start to block the
-            // port's owner.
+            // Without a state file, assume that the instance was healthy before the restart, and
+            // let it keep the port. There is one exception: the instance is not serving, and only
+            // its own host can reach the port. Other hosts have never routed such a claim, so it
+            // must not start to block the port's owner.
             let is_doubtful =
                 |port| self.is_host_only_port(record, port) && !is_alive_or_draining(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
@@ -494,7 +502,8 @@ impl LocalClaims {
         }
     }
 
-    /// Returns a record's claims, except those on ports that only another host can route to.
+    /// Returns a record's claims with their states. If the record belongs to another host, ports
+    /// that only that host can reach are left out.
     fn routable_claims(&self, record: &Service) -> impl Iterator<Item = (PortClaim, ClaimState)> {
         let is_here = record.hostname == self.hostname;
         let claims = Self::claims_of(record);
@@ -577,8 +586,8 @@ fn state_if_unblocked(
 }
 
 impl RelatedClaims<'_> {
-    /// Whether the holder outranks all instances with this claim, given that this host's instances
-    /// have `state`.
+    /// Whether the port's current holder outranks every instance that makes this claim. The local
+    /// instances, `contenders`, are ranked as if their claim were in `state`.
     fn holder_outranks(&self, state: LocalClaimState, contenders: &[LocalClaimant<'_>]) -> bool {
         let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,

@@ -10,8 +10,8 @@ use catalog::{Change, ClaimState, Now, PortClaim, Status};
 
 use super::workload_identity::WorkloadIdentity;
 
-/// Time for which a service without an instance keeps its ports: enough to replace a container or
-/// to restart an agent.
+/// How long a ServicePort stays reserved for a service that has lost its last instance. This is
+/// long enough to replace a container or to restart an agent.
 pub const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
@@ -28,7 +28,8 @@ pub(super) struct Reservation {
     is_named_after_image: bool,
 }
 
-/// The reservations that this host knows.
+/// The ServicePorts that this host knows to be reserved for services whose instance has recently
+/// gone.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     by_claim: BTreeMap<PortClaim, Reservation>,
@@ -61,9 +62,10 @@ impl Reservations {
         let passed = match change.previous {
             Status::Tombstone => return false,
             Status::Draining => {
-                // A drained instance leaves no reservation. Also drop other services' reservations
-                // of the port: they are older than this instance's claim, and may exist because a
-                // starting agent creates reservations from old tombstones.
+                // A drained instance frees its port at once, so it leaves no reservation. Other
+                // services' reservations of the port are dropped too, because they are older than
+                // this instance's claim. Such reservations can exist because a starting agent
+                // creates them from old tombstones.
                 self.by_claim.retain(|other, _| !other.has_same_port(claim));
                 return false;
             }
@@ -105,9 +107,10 @@ impl Reservations {
         )
     }
 
-    /// Moves the reservations of a renamed service from its former names to its new name. They are
-    /// kept rather than dropped, because this host's waiting claims may be decided before the
-    /// renamed service's record shows that it holds the port.
+    /// Moves the reservations of a renamed service from its former names to its new name.
+    ///
+    /// Dropping the reservations instead would leave a gap: this host may decide its waiting claims
+    /// before the renamed service's record shows that the service holds the port.
     pub(super) fn transfer_from_former_names(
         &mut self,
         claim: &PortClaim,

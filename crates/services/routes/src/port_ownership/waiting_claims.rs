@@ -15,13 +15,15 @@ type InstanceKey = (String, String);
 pub(super) struct ClaimWait {
     /// The instance that holds the port.
     pub(super) holder: Option<InstanceKey>,
-    /// When the other service's reservation expires.
+    /// When the reservation of the port for another service expires, which ends the wait.
     pub(super) until: Option<Instant>,
-    /// Whether the holder may still be running, on a host that this host cannot reach.
+    /// Whether the instance that held the port may still be running, on a host that has become
+    /// unreachable.
     pub(super) is_holder_lost: bool,
     /// Whether this host has seen the port's holder alive or draining.
     pub(super) has_holder_served: bool,
-    /// Whether the holder still exists but has no ports.
+    /// Whether the instance that held the port still exists but now has no ports, as in a restart
+    /// loop.
     pub(super) is_holder_portless: bool,
 }
 

@@ -34,7 +34,8 @@ const HEALTH_CHECK_ADDRESSES_MAX: usize = 4;
 /// Maximum number of a container's published port bindings that are kept for its health check.
 const BINDINGS_PER_CONTAINER_MAX: usize = 1024;
 
-/// The ports of one container.
+/// The ports of one container: those to announce in its service record, and its published TCP
+/// bindings.
 #[derive(Debug, Default)]
 pub(super) struct ContainerPorts {
     /// Ports of the service record, deduplicated, in Docker's order with private ports last.

@@ -76,11 +76,12 @@ pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
     SUGGESTED_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
 }
 
-/// Diagnoses the label of an unpublished container port; `None` if it is a valid private port.
+/// Diagnoses the `ServicePort_` label of a container port that is not published. Returns `None` if
+/// the label validly declares a private port.
 ///
-/// If the port is not exposed either, and the label appears to be meant for another port, the label
-/// is an error. It then claims no ServicePort, since that ServicePort could belong to a working
-/// service. Exposing the port with `--expose` makes the label valid.
+/// The label is an error if the port is not exposed either and the label appears to be meant for
+/// another port. Such a label claims no ServicePort, since that ServicePort could belong to a
+/// working service. Exposing the port with `--expose` makes the label valid.
 pub(super) fn diagnose_unpublished(
     container: &Container,
     port: u16,
@@ -133,8 +134,8 @@ pub(super) fn diagnose_unpublished(
 }
 
 /// Builds the diagnostic for a port that is not published in the IP family of the advertise
-/// address. Such a port is not announced, because its number may belong to another container on the
-/// advertise address.
+/// address. Such a port is not announced, because on the advertise address the same port number may
+/// lead to another container.
 pub(super) fn diagnose_wrong_ip_family(
     container: &Container,
     listed: &PublishedPort,

@@ -19,12 +19,14 @@ use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 const NETWORK_SHARING_DEPTH_MAX: usize = 8;
 
 impl DockerWatcher {
-    /// Determines the address ownership of the container with this full ID and main PID. Call this
-    /// right after this host has tried to connect to the container.
+    /// Collects the facts that later show whether a container still owns its IP address. `id` is
+    /// the container's full ID, and `process` is its main PID. Call this right after this host has
+    /// tried to connect to the container.
     ///
-    /// The IP address comes from a listing that may be seconds old, so the bridge port behind it
-    /// may already belong to another container. To rule that out, the container is inspected last.
-    /// If it still has the address then, the bridge port was its own.
+    /// The IP address comes from a listing that may be seconds old, so the bridge port behind that
+    /// address may already belong to another container. To rule that out, the container is
+    /// inspected last. If the container still has the address at that point, the bridge port was
+    /// its own.
     pub(super) async fn find_address_ownership(
         &self,
         id: &str,
@@ -35,7 +37,8 @@ impl DockerWatcher {
         let process = process.filter(|process| is_process_in_container(*process, id));
         let owner = match self.inspect_network_owner(id).await {
             Ok(owner) => owner,
-            // A Docker socket proxy denies inspections, so trust the listing.
+            // A Docker socket proxy has denied the inspection, so assume that the address in the
+            // container listing is still current.
             Err(EngineError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
                 return AddressOwnership::Known { port, process };
             }
@@ -75,8 +78,8 @@ impl DockerWatcher {
         });
     }
 
-    /// Withdraws the containers that have exited according to the kernel, for when Docker cannot
-    /// report it.
+    /// Withdraws the containers that the kernel shows to have exited. Used while the Docker daemon
+    /// is unreachable and so cannot report exits.
     pub(super) async fn withdraw_exited(&mut self) -> Result<(), SessionEnd> {
         let ended = self
             .announced_private_ports()

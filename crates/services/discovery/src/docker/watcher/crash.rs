@@ -39,7 +39,8 @@ impl DockerWatcher {
         at: Option<i64>,
     ) -> Option<Crash> {
         let short = short_id(id);
-        // Some container runtimes send the stop event before the exit event.
+        // Check both the stopping and the stopped state, because some container runtimes send the
+        // stop event before the exit event.
         if self.is_stopping(id) || self.was_stopped_deliberately(id) {
             return None;
         }
@@ -66,8 +67,8 @@ impl DockerWatcher {
         if self.client.emits_stop_signal_events() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
             return false;
         }
-        // Inspecting delays the removal of the container's routes, so only do it for SIGKILL, which
-        // may be an OOM kill.
+        // A SIGKILL may come from the OOM killer, which only an inspection shows. For other
+        // signals, skip the inspection, because it delays the removal of the container's routes.
         if exit_code != SIGKILL_EXIT_CODE {
             return true;
         }
@@ -116,8 +117,9 @@ impl DockerWatcher {
         }
         let removes_itself = match self.client.inspect(id).await {
             Ok(container) => container.removes_itself,
-            // If the container is already gone so soon after its exit, it must have had `--rm`.
-            // That does not follow for a replayed event, which may be old.
+            // A container that is already gone so soon after its exit must have been started with
+            // `--rm`. This conclusion is invalid if the exit event is a replay, since the exit may
+            // then be long past.
             Err(error) => {
                 matches!(error, EngineError::NotFound { .. }) && !self.may_be_replaying_events()
             }
@@ -186,9 +188,10 @@ impl DockerWatcher {
     }
 
     /// Returns the exit code of a project container that Docker could not start, e.g. because a
-    /// port is in use. Only an inspection shows this code. Stateful containers are skipped:
-    /// announcing one would make this host the service's home (the host that holds its data),
-    /// although it never had that data.
+    /// port is in use. Only an inspection shows this code.
+    ///
+    /// Stateful containers are skipped. Announcing one would make this host the service's home (the
+    /// host that holds its data), although the data was never on this host.
     async fn exit_code_of_failed_start(&self, container: &Container) -> Option<i64> {
         if !container.is_unstarted() {
             return None;
@@ -262,8 +265,9 @@ fn crash_kept_until(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
-/// For a crashed `--rm` container, returns whether to stop announcing it: its time is up, or one of
-/// `others` runs the same service. Returns `None` for any other instance.
+/// Returns whether to stop announcing a crashed `--rm` container, because its announcement has
+/// expired or one of `others` runs the same service. Returns `None` if `instance` is not such a
+/// container.
 fn is_crash_outdated<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,

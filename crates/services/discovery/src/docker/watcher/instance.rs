@@ -57,9 +57,9 @@ impl DockerWatcher {
             .await
     }
 
-    /// Corrects the ports that Docker's listing omits or misstates, before the `labels` module maps
-    /// the container. `owner` is the container whose network it shares. Also returns the ports that
-    /// no `-p` option can publish on this host's address.
+    /// Returns the container with corrections for the ports that Docker's listing omits or
+    /// misstates. Also returns the ports that no `-p` option can publish on this host's address. If
+    /// the container shares another container's network, `owner` is that other container.
     fn with_corrected_ports<'a>(
         &self,
         container: &'a Container,
@@ -159,7 +159,8 @@ impl DockerWatcher {
         }
         faults.extend(unreachable);
         faults.extend(self.reachability_problems(container, unpublishable, is_paused));
-        // Report before the early return: the user needs to know why a container was rejected.
+        // Report the diagnostics before the early return below, because the user needs to know why
+        // a container was rejected.
         self.report
             .set_diagnostics(id, &container.name_with_short_id(), state, faults);
 
@@ -250,8 +251,9 @@ impl DockerWatcher {
         )
     }
 
-    /// Returns the result and output of the container's Docker health check. Listings only hold the
-    /// result (with Podman, not even that), so the container is inspected once per result.
+    /// Returns the result and output of the container's Docker health check. A container listing
+    /// lacks the output, and with Podman also the result. The container is therefore inspected once
+    /// for each new result.
     async fn fetch_docker_health(
         &mut self,
         id: &str,
@@ -310,7 +312,7 @@ pub(super) fn has_docker_check(instance: &Instance) -> bool {
     instance.check.kind.as_deref() == Some(labels::DOCKER_CHECK_KIND)
 }
 
-/// Message for a paused container.
+/// The notice that the diagnostics show for a paused container.
 const PAUSED_NOTICE: &str =
     "it is paused and gets no new connections, unless its service has no other instance";
 

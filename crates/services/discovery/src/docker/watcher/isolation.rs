@@ -73,7 +73,7 @@ const PLACEHOLDER_IP_COUNT: u32 = 1 << 27;
 #[derive(Debug, Default)]
 pub(super) struct ReachabilityTests {
     running: JoinSet<(ReachabilityTarget, Reachability)>,
-    /// Start of the next round of tests; `None` if there is nothing to do.
+    /// When the next round of reachability tests starts; `None` if no round is scheduled.
     next_round: Option<Instant>,
 }
 
@@ -110,7 +110,8 @@ pub(super) enum ReachabilityStep {
 }
 
 impl ReachabilityTests {
-    /// Waits for the next round of tests, or the result of one. Cancel safe.
+    /// Waits until the next round of reachability tests is due, or a running test has finished.
+    /// Cancel safe.
     pub(super) async fn next_step(&mut self) -> ReachabilityStep {
         tokio::select! {
             () = sleep_until_some(self.next_round), if self.running.is_empty() => ReachabilityStep::Round,
@@ -122,7 +123,8 @@ impl ReachabilityTests {
 }
 
 impl PrivatePortAccess {
-    /// Returns the part of this state that routing needs.
+    /// Returns what routing needs to reach the container: its IP address, the ownership of that
+    /// address, and its network namespace.
     pub(super) fn to_private_container(&self) -> PrivateContainer {
         PrivateContainer {
             ip: self.ip,
@@ -208,7 +210,8 @@ impl PrivatePortAccess {
                     .fix("run it in a bridge network"),
             );
         }
-        // Extra privileges do not help with a swarm task that is only on the ingress network.
+        // Do not advise granting the agent more privileges if the container is a Swarm task that is
+        // only on the ingress network. They would not make it reachable.
         let is_behind_mesh = container
             .networks()
             .map(|(name, _)| name)
@@ -312,8 +315,8 @@ impl DockerWatcher {
             .unwrap_or(reachability.ip)
     }
 
-    /// Tests how a container can be reached, unless that is known and the container has not
-    /// changed.
+    /// Tests how this host can reach the container's private ports. Reuses the `previous` result
+    /// instead if there is one and the container has not changed.
     async fn test_private_ports(
         &mut self,
         container: &Container,
@@ -433,8 +436,8 @@ impl DockerWatcher {
             .any(|name| mode.starts_with(name))
     }
 
-    /// Starts a round of reachability tests, or handles a result by refreshing the container if its
-    /// reachability changed.
+    /// If a round of reachability tests is due, starts it. If a test has finished and the
+    /// container's reachability has changed, schedules a refresh of the container.
     pub(super) fn handle_reachability_step(&mut self, step: ReachabilityStep) {
         let ReachabilityStep::Tested(tested) = step else {
             return self.start_test_round();
@@ -545,8 +548,8 @@ impl DockerWatcher {
     }
 }
 
-/// Returns a diagnostic for labelled ports on a routed bridge that Docker's firewall blocks for
-/// other hosts.
+/// Returns a diagnostic if the container is on a bridge in gateway mode `routed`, and Docker's
+/// firewall blocks other hosts from a port that has a `ServicePort_` label.
 fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Diagnostic> {
     let suffixes = container
         .labels()
@@ -557,8 +560,9 @@ fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Dia
             .ports()
             .iter()
             .filter(|listed| listed.container_port() == port);
-        // On a routed bridge, a port given to `-p` is listed with a host address but no host port.
-        // So a port without any address still needs `-p`.
+        // On a routed bridge, Docker lists a port that has a `-p` option with a host address but no
+        // host port. A port that is listed without any host address therefore still lacks its `-p`
+        // option.
         if listed.clone().all(|listed| listed.ip().is_empty()) {
             let is_udp = listed.next().is_some_and(|listed| listed.kind() == "udp");
             let suffix = if is_udp { "/udp" } else { "" };

@@ -27,9 +27,12 @@ enum SharedNetworkFault {
 }
 
 impl DockerWatcher {
-    /// Finds the container whose network `container` shares; `None` if it has its own network.
-    /// Returns `Break` if the owner's ports cannot be determined or do not lead to `container`.
-    /// `Break` holds the instance to announce instead, if any.
+    /// Finds the owner of the network that `container` uses. Returns one of:
+    ///
+    /// - `Continue(Some(owner))` if `container` shares the network of `owner`.
+    /// - `Continue(None)` if `container` has its own network.
+    /// - `Break` if the owner's ports cannot be determined or do not lead to `container`. `Break`
+    ///   holds the instance to announce for `container`, if any.
     pub(super) async fn network_owner<'a>(
         &mut self,
         container: &'a Container,
@@ -87,8 +90,8 @@ impl DockerWatcher {
         ControlFlow::Break(None)
     }
 
-    /// Checks whether a container has lost its shared network, because an owner is stopping or was
-    /// started after it.
+    /// Checks whether `container` has lost the network that it shares with its `owners`. That is
+    /// the case if an owner is stopping, or was started later than `container`.
     async fn find_network_fault(
         &self,
         container: &Container,

@@ -17,8 +17,8 @@ use super::{
     tracked::EventOverride,
 };
 
-/// Timeout for listing volumes, which blocks the watcher. Docker queries every volume plugin for
-/// this.
+/// Timeout for listing Docker's volumes. The watcher is blocked during the listing, which can be
+/// slow because Docker queries every volume plugin.
 const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the watcher has read the stored project placements since its last container listing.
@@ -26,13 +26,14 @@ const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum PlacementsReadState {
     Due,
     Read,
-    /// Reading failed. The previous placements are kept until the next listing.
+    /// The placements could not be read, for this reason. The watcher keeps the previous
+    /// placements, and tries again at the next container listing.
     Failed(String),
 }
 
 impl DockerWatcher {
-    /// Records the current state of a Compose container, even if it is not an instance, such as a
-    /// stand-in.
+    /// Records the current state of a Compose container. This includes containers that are not
+    /// service instances, such as stand-ins.
     pub(super) async fn record_compose_container(&mut self, container: &Container) {
         let state = self.tracked.event_override(&container.id, Instant::now());
         if compose::compose_project_name(container).is_none() || state == Some(EventOverride::Ended)
@@ -44,10 +45,12 @@ impl DockerWatcher {
         self.publish_compose_projects();
     }
 
-    /// If the container comes from `docker compose run --use-aliases`, returns it relabelled as an
-    /// instance of its service. With plain Compose, the alias would give it the service's traffic.
-    /// In a multi-host project that traffic goes through a stand-in, which only forwards to
-    /// instances.
+    /// If the container comes from `docker compose run --use-aliases`, returns a copy that is
+    /// relabelled as an instance of its service.
+    ///
+    /// With plain Compose, the network alias makes such a container receive the service's traffic.
+    /// In a multi-host project, that traffic goes through a stand-in, which only forwards to
+    /// instances. The container therefore has to become an instance to receive it.
     pub(super) async fn relabel_aliased_one_off(
         &mut self,
         container: &Container,
@@ -67,7 +70,8 @@ impl DockerWatcher {
         (*known == Some(true)).then(|| compose::relabel_one_off_as_instance(container))
     }
 
-    /// Reads the placements if they are due and any Compose container is running.
+    /// Reads the project placements from Docker's volumes. Does nothing if they were already
+    /// requested since the last container listing, or if no Compose container is running.
     pub(super) async fn read_placements(&mut self) {
         if !matches!(self.placements_state, PlacementsReadState::Due)
             || !self.compose_projects.has_containers()

@@ -34,8 +34,9 @@ const LISTED_ERRORS_MAX: usize = 8;
 const ERROR_CHARS_MAX: usize = 400;
 
 impl DockerWatcher {
-    /// Returns the remedy and the command that fix a container's configuration. `has_users` is
-    /// whether other containers share its network.
+    /// Returns a description of how to fix a container's configuration, and a shell command that
+    /// does so (empty if there is none). `has_users` is whether other containers share this
+    /// container's network.
     pub(super) async fn remedy_and_command(
         &mut self,
         container: &Container,
@@ -114,8 +115,9 @@ impl DockerWatcher {
         variables::diagnose_misplaced_labels(container, known.as_ref()?, &self.config.naming)
     }
 
-    /// On a start event, records whether Docker's restart policy caused it. The exit event cannot
-    /// show that, because Docker decides later.
+    /// Handles a container's start event by recording whether Docker's restart policy caused the
+    /// start. The preceding exit event cannot show this, because Docker only decides on a restart
+    /// after sending that event.
     pub(super) async fn detect_policy_restart(&mut self, id: &str) {
         let crash = self
             .announced_crashed_instance(short_id(id))

@@ -35,8 +35,9 @@ pub(super) enum DaemonRestartState {
 }
 
 impl DockerWatcher {
-    /// Records that the daemon has exited, if `error` shows that. If it exited while starting,
-    /// announces the withdrawn instances again.
+    /// Records that the Docker daemon has exited, if `error` indicates an exit. If the daemon
+    /// exited while it was starting, announces again the instances that were withdrawn for that
+    /// start.
     pub(super) async fn handle_possible_daemon_exit(
         &mut self,
         error: &EngineError,
@@ -124,8 +125,9 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Whether to retry without backoff: either the attempt already waited for a timeout, or the
-    /// local socket has no daemon and a new one must be noticed at once.
+    /// Whether to reconnect to the daemon without a backoff delay. This applies if the failed
+    /// attempt has already waited for a timeout. It also applies if no daemon is behind the local
+    /// socket, because the start of a new daemon must be noticed at once.
     pub(super) fn should_retry_without_backoff(&self, error: &EngineError) -> bool {
         let is_absent = match error {
             EngineError::Timeout(_) => return true,

@@ -18,15 +18,16 @@ use super::{
 };
 use crate::Instance;
 
-/// Maximum time for which a batch of polls may delay event handling. The remaining containers stay
-/// due.
+/// Maximum time for which polling the sockets of several containers may delay event handling.
+/// Containers that were not polled in that time are polled in the next batch.
 const POLL_BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
 /// Maximum number of services that one problem message names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 impl DockerWatcher {
-    /// Polls a container before it is first announced, so that a restarted agent does not withdraw
-    /// any port.
+    /// Starts observing a container's sockets, and reads them once before the container is first
+    /// announced. Otherwise a restarted agent would briefly withdraw the observed ports that the
+    /// previous agent announced.
     pub(super) async fn start_socket_observer(&mut self, container: &Container) {
         let id = &container.id;
         let is_wanted =
@@ -87,8 +88,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Schedules an immediate read of a container's sockets, when something else suggests that they
-    /// changed.
+    /// Schedules an immediate read of a container's socket tables. Used when a sign other than the
+    /// socket counters, such as a connection test, suggests that the sockets have changed.
     pub(super) fn invalidate_sockets(&mut self, id: &str) {
         if let Some(observation) = &mut self.tracked.entry(id).observation {
             observation.invalidate(Instant::now());
@@ -130,7 +131,8 @@ impl DockerWatcher {
             .socket_observers()
             .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
-        // Skip leaving containers: one that was killed may take a long time to exit.
+        // Skip containers that are stopping or paused. A killed container may have no visible
+        // process although its exit is reported only much later.
         let running = instances.filter(|instance| !instance.is_leaving);
         let services = BTreeSet::from_iter(running.map(|instance| instance.service.name.as_str()));
         if services.is_empty() {
@@ -161,8 +163,8 @@ impl DockerWatcher {
     }
 }
 
-/// Polls the containers on a blocking thread until [`POLL_BATCH_TIME_LIMIT`] is used up, and at least
-/// the first one.
+/// Polls the containers' sockets on a blocking thread, and stops once [`POLL_BATCH_TIME_LIMIT`] is
+/// used up. The first container is always polled.
 async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
@@ -175,6 +177,6 @@ async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver
         }
         observations
     });
-    // Fails only when the runtime shuts down.
+    // The blocking task fails only when the runtime shuts down.
     polled.await.unwrap_or_default()
 }

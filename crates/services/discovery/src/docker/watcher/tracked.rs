@@ -162,8 +162,8 @@ impl TrackedContainers {
             .min()
     }
 
-    /// Applies a full listing, keyed by short ID. Returns the containers for which it contradicts
-    /// an event.
+    /// Applies a full container listing, keyed by short ID. Returns the containers whose listed
+    /// state contradicts an earlier event.
     pub(super) fn apply_listing(
         &mut self,
         listing: &BTreeMap<&str, ListedState>,
@@ -206,8 +206,8 @@ impl TrackedContainer {
         self.observation = None;
     }
 
-    /// Applies the container's state from a fresh listing. Returns how it contradicts an earlier
-    /// event, if it does.
+    /// Updates the container's state from a new container listing. If the listing contradicts an
+    /// earlier event, returns the contradiction.
     fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<ListingContradiction> {
         let in_effect = self.event_override(now);
         let ListedState::Running { has_health } = listed else {

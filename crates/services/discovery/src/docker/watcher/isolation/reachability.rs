@@ -25,7 +25,8 @@ use sys::process::descriptors::is_resource_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
 const TESTED_PORTS_MAX: usize = 16;
-/// A port at which no process can listen.
+/// A port number on which no process can listen, so that the kernel always refuses connections to
+/// it.
 const CLOSED_PORT: u16 = 0;
 
 /// A container whose private ports are to be tested.
@@ -134,8 +135,9 @@ impl ReachabilityTarget {
         match (self.find_namespace(ip), outcomes) {
             (Ok(netns), None) => {
                 reachability.namespace = Some(netns);
-                // Test from inside the namespace too: the container's own firewall may drop the
-                // packets, as it does on a swarm's routing mesh.
+                // Also test the ports from inside the container's network namespace, because the
+                // container's own firewall may drop the packets. That happens on a Swarm routing
+                // mesh.
                 let inside = self.test_ports(ip, Some(netns), limit).await;
                 reachability.unreachable = self.unresponsive_ports(&inside);
             }
@@ -148,9 +150,9 @@ impl ReachabilityTarget {
                         .any(|(inside, direct)| inside > direct)
                 };
                 if is_better(&outcomes) && !outcomes.contains(&ConnectOutcome::Silent) {
-                    // The ports did better from inside than directly. Either a firewall rejects
-                    // direct connections, or the server started listening between the two tests.
-                    // Repeat the direct test to find out which.
+                    // Connections from inside the namespace had better outcomes than direct ones.
+                    // Either a firewall rejects direct connections, or the server started listening
+                    // between the two tests. Repeat the direct test to find out which.
                     outcomes = self.test_ports(ip, None, limit).await;
                 }
                 reachability.namespace = is_better(&outcomes).then_some(netns);
@@ -167,8 +169,8 @@ impl ReachabilityTarget {
         reachability
     }
 
-    /// Returns the ports that did not respond. Untested ports get the result of the last tested
-    /// one.
+    /// Returns the ports whose connection test got no response. A port that was not tested counts
+    /// as having the same outcome as the last tested port.
     fn unresponsive_ports(&self, outcomes: &[ConnectOutcome]) -> Vec<u16> {
         let is_silent = |index: usize| {
             outcomes.get(index).or_else(|| outcomes.last()) == Some(&ConnectOutcome::Silent)
